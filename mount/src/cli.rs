@@ -3,9 +3,13 @@
 mod account;
 mod author;
 mod bench;
+mod compare;
 mod connection;
 mod copy;
 mod doctor;
+mod edit;
+mod failure;
+mod find;
 mod flush;
 mod help;
 mod history;
@@ -21,16 +25,13 @@ mod status;
 mod sync;
 mod terminal;
 mod transfer;
+mod transfer_flags;
 mod warm;
 mod watch;
 
-use crate::location::spelling::Intent;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
-use connection::{with_paths, with_remote};
-use kfs_client::connect::Access;
-use kfs_engines::remote;
-use proto::print::PrintError;
+use connection::with_remote;
 use read::WithAt;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -54,12 +55,16 @@ enum Command {
     /// List a directory.
     #[command(disable_help_flag = true, arg = long_help_flag())]
     Ls(WithAt<list::LsArgs>),
+    /// Search a tree by name, type, size or time.
+    Find(WithAt<find::FindArgs>),
     /// Print the content of files.
     Cat(WithAt<read::CatArgs>),
     /// Upload files or directories.
     Put(transfer::PutArgs),
     /// Download files or directories.
     Get(WithAt<transfer::GetArgs>),
+    /// List the paths that differ between a local and a remote tree. Exits with 1 if any does, and 2 on a failure.
+    Compare(compare::CompareArgs),
     /// Keep a local folder equal to a remote directory, in both directions.
     Sync(sync::SyncArgs),
     /// Print changes to remote files as they happen.
@@ -67,11 +72,11 @@ enum Command {
     /// Remove files or, with -r, directories.
     Rm(remove::RmArgs),
     /// Create directories.
-    Mkdir(MkdirArgs),
+    Mkdir(edit::MkdirArgs),
     /// Copy remote files or, with -r, directories.
     Cp(WithAt<copy::CpArgs>),
     /// Move or rename.
-    Mv(MvArgs),
+    Mv(edit::MvArgs),
     /// Show a file's attributes.
     Stat(WithAt<list::StatArgs>),
     /// Show the total size of a directory tree.
@@ -100,30 +105,8 @@ enum Command {
     Bench(bench::BenchArgs),
 }
 
-#[derive(clap::Args)]
-struct MkdirArgs {
-    #[command(flatten)]
-    access: Access,
-    /// Create missing parents, and accept existing directories.
-    #[arg(short, long)]
-    parents: bool,
-    /// Remote paths.
-    #[arg(required = true)]
-    paths: Vec<OsString>,
-}
-
-#[derive(clap::Args)]
-struct MvArgs {
-    #[command(flatten)]
-    access: Access,
-    /// The remote path to move.
-    from: OsString,
-    /// A new name, or a directory to move into.
-    to: OsString,
-}
-
 /// Runs `kfs` with these arguments, the program's name first. Exit codes: 0
-/// done, 1 failed with a reason on stderr, 2 wrong usage.
+/// done, 1 failed with a reason on stderr, 2 wrong usage. `cli/failure.rs` has the detailed ones.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     if let Some(code) = server::cli::manuals::generate_if_requested(&args, &[command, crate::program::Args::command]) {
         return code;
@@ -136,6 +119,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };
+    let is_comparison = matches!(args.command, Command::Compare(_));
     let done = match args.command {
         Command::Dev(args) => crate::dev::run(args),
         Command::Account(command) => account::run(command),
@@ -145,7 +129,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
         Command::Ls(args) => read::ls(args),
+        Command::Find(args) => read::find(args),
         Command::Cat(args) => read::cat(args),
+        Command::Compare(args) => compare::run(&args),
         Command::Cp(args) => copy::run(args),
         Command::History(command) => history::run(command),
         Command::Share(command) => share::run(command),
@@ -157,30 +143,14 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Sync(args) => sync::run(&args),
         Command::Watch(args) => watch::run(&args),
         Command::Rm(args) => remove::run(&args),
-        Command::Mkdir(args) => with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
-            for path in &args.paths {
-                remote.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
-            }
-            Ok(())
-        }),
-        Command::Mv(args) => {
-            with_paths(&args.access, &[args.from.clone(), args.to.clone()], Intent::Change, async |remote| {
-                Ok(remote.rename(&args.from, &args.to).await?)
-            })
-        }
+        Command::Mkdir(args) => edit::mkdir(&args),
+        Command::Mv(args) => edit::mv(&args),
         Command::Recover(args) => {
             with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
         }
         Command::Shell(args) => shell::run(&args),
     };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) if matches!(error.downcast_ref(), Some(PrintError::Closed)) => ExitCode::SUCCESS,
-        Err(error) => {
-            proto::errln!("kfs: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    failure::conclude(done, is_comparison)
 }
 
 /// The command line with its help.
@@ -194,7 +164,9 @@ fn long_help_flag() -> Arg {
 }
 
 fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
-    let args = Args::from_arg_matches(&command().try_get_matches_from(words)?)?;
+    let matches = command().try_get_matches_from(find::with_long_flags(words))?;
+    failure::choose_format(&matches);
+    let args = Args::from_arg_matches(&matches)?;
     let name = match &args.command {
         Command::Ls(ls) if ls.args.asks_for_help() => "ls",
         Command::Du(du) if du.args.asks_for_help() => "du",

@@ -8,6 +8,7 @@ mod reader;
 mod watcher;
 mod writer;
 
+pub(crate) use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
 pub use metadata::{DirEntry, Metadata, Version};
 pub use reader::Reader;

@@ -172,10 +172,6 @@ fn existing_targets_are_replaced_as_by_cp() {
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     assert_eq!(fs::read(tree.join("file")).unwrap(), b"content");
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-    for refused in [kfs(&["get", "/backup"]).arg(&fifo), kfs(&["put"]).arg(&fifo).arg("/fifo")] {
-        let line = refused.refused(1).unwrap();
-        assert!(line.contains("not a file"), "{line}");
-    }
     let line = kfs(&["shell"]).input(&format!("UPLOAD {} fifo\n", fifo.display())).run().unwrap().stderr;
     assert!(line.contains("not a file"), "{line}");
     assert!(!fs::symlink_metadata(&fifo).unwrap().is_file());

@@ -1,6 +1,7 @@
 //! The targets and flags of `kfs put` and `get`; `transfers.sh` has the steps.
 
 mod scanner;
+mod scripts;
 
 use crate::{executable, shared};
 use harness::broker::Broker;
@@ -71,6 +72,10 @@ fn follow(test: &str) {
     add.arg("--credential").arg(scratch.join("credential")).finish().unwrap();
     let shell = cluster.shell(r#". "$3""#).arg(test).arg(scratch.path()).arg(tests.join("mounted/transfers.sh"));
     let shell = shell.env("MANUAL", tests.join("../mount/RECIPES.md")).env("SOURCE", cluster.source(&user));
+    // The port stays reserved, but refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let shell = shell.env("DATA", cluster.data()).env("CLOSED_ADDRESS", closed.local_addr().unwrap().to_string());
     let mut shell = shell.env("MOUNT", cluster.mountpoint().unwrap()).command;
     command::run(&mut shell, command::SCRIPT_BOUND).unwrap().done().unwrap_or_else(|error| panic!("{error:#}"));
 }

@@ -157,7 +157,11 @@ test_unsafe_moves() {
     mv two/f one/replaced
     tamper one/tampered changed
     if wait $!; then exit 1; fi
-    same "$(names one), $(fetch /one)" 'appended replaced tampered, quick tampered'
+    same "$(names one)" 'appended replaced tampered'
+    # The last file may have been read whole before it changed.
+    [[ $(fetch /one) =~ ^quick( tampered)?$ ]]
 }
 
+# shellcheck source=transfers/scripts.sh
+. "${3%.sh}/scripts.sh"
 "test_$1"

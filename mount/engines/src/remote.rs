@@ -18,16 +18,16 @@ mod usage;
 mod walk;
 
 pub use edit::umask;
-pub use entry::Entry;
-pub use error::{RemoteError, no_directory, wrong};
+pub use entry::{Entry, MAX_LINKS};
+pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
 pub(crate) use page_reader::PageReader;
 pub use path::{
     MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
-    moved_name, names,
+    moved_name, names, path_of,
 };
-pub use pipeline::{files_in_flight, pipeline};
+pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::Usage;
 pub use walk::{VISITS_IN_FLIGHT, Visited, walk};

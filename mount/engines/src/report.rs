@@ -1,10 +1,19 @@
 //! How engines report to their caller. They print nothing themselves.
 
+use crate::remote::is_connection_failure;
+use anyhow::{Error, Result};
 use indicatif::{ProgressBar, ProgressDrawTarget};
+use proto::print::PrintError;
+use std::cell::RefCell;
 
 pub trait Reporter: Send + Sync {
     /// One line for the user, with names already escaped.
     fn notice(&self, text: String);
+
+    /// One path has failed, and the command continues.
+    fn failure(&self, error: &Error) {
+        self.notice(format!("{error:#}"));
+    }
 
     /// A counter that the engine advances, and drops when the work ends.
     fn progress(&self, work: Work) -> ProgressBar {
@@ -27,6 +36,47 @@ impl Work {
     pub fn counter(self) -> ProgressBar {
         let total = if let Work::Transfer { bytes, .. } = self { bytes } else { 1 };
         ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::hidden())
+    }
+}
+
+/// Lets a command continue after a path has failed. The last failure becomes its result, and the others are reported.
+pub struct Failures<'a> {
+    reporter: &'a dyn Reporter,
+    last: RefCell<Option<Error>>,
+}
+
+impl<'a> Failures<'a> {
+    pub fn new(reporter: &'a dyn Reporter) -> Failures<'a> {
+        Failures { reporter, last: RefCell::default() }
+    }
+
+    /// Notes the result for one path. Fails only if the connection or the output has failed, which ends the command.
+    pub fn check<T>(&self, result: Result<T, impl Into<Error>>) -> Result<Option<T>> {
+        match result.map_err(Into::<Error>::into) {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) if is_connection_failure(&error) || error.is::<PrintError>() => return Err(error),
+            Err(error) => self.add(error),
+        }
+        Ok(None)
+    }
+
+    pub fn add(&self, error: Error) {
+        self.last.replace(Some(error)).iter().for_each(|earlier| self.reporter.failure(earlier));
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.last.borrow().is_none()
+    }
+
+    pub fn finish(&self) -> Result<()> {
+        self.last.take().map_or(Ok(()), Err)
+    }
+}
+
+/// A command that ends early still names every failed path.
+impl Drop for Failures<'_> {
+    fn drop(&mut self) {
+        self.last.take().iter().for_each(|error| self.reporter.failure(error));
     }
 }
 

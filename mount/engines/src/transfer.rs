@@ -1,4 +1,4 @@
-//! The transfer engine behind `kfs put`, `get` and `sync`.
+//! The transfer engine behind `kfs put`, `get`, `cp` and `sync`.
 //!
 //! Many files are in flight at once, so a round trip is not paid per file. Each gets its name only when it is complete:
 //! readers see the old content or the new. An interrupted large file stays under a temporary name, and the next
@@ -10,17 +10,25 @@ pub mod delta;
 pub mod download;
 pub mod exclude;
 pub mod extents;
+mod file_list;
 pub mod flow;
 mod get;
+mod mirror;
 pub mod own_files;
 pub mod partial;
 mod put;
+mod run;
 pub mod scrub;
+mod stream;
+mod target;
 mod unfinished;
 pub mod upload;
 
-pub use get::{followed, get, get_one, write_content, write_entry};
-pub use put::{Uploaders, put, put_one};
+pub use file_list::FileList;
+pub use get::{get, get_one};
+pub use put::{UnreadableSource, Uploaders, put, put_one};
+pub use stream::{is_standard_input, write_content, write_entry, write_range};
+pub use target::TargetMode;
 
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, is_generated};
@@ -42,7 +50,7 @@ const LARGE_BYTES: u64 = 1 << 20;
 /// How long an interrupted transfer is kept for resuming.
 const PARTIAL_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// The flags of `put` and `get`.
+/// The flags of `put`, `get` and `cp`.
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
     pub recursive: bool,
@@ -52,11 +60,17 @@ pub struct Options<'a> {
     pub no_clobber: bool,
     /// Skip files whose content equals the target's.
     pub update: bool,
-    /// The target names the copy, even if it is a directory.
-    pub no_target_directory: bool,
-    /// Fail a download if two sources have one target. Otherwise the last one wins.
-    pub refuses_clashes: bool,
+    pub target: TargetMode,
+    /// Copy what symlinks lead to.
+    pub dereference: bool,
+    /// Delete what the source's directories lack from their targets.
+    pub delete: bool,
+    /// Change nothing, but report what would change.
+    pub dry_run: bool,
     pub exclude: &'a [exclude::Pattern],
+    /// Copy only these paths below the source.
+    pub files_from: Option<&'a FileList>,
+    pub on_change: Option<&'a dyn Fn(Change<'_>)>,
     /// Upload only files of at least this age, and delete them.
     pub move_after: Option<Duration>,
     pub totals: Option<&'a Totals>,
@@ -64,6 +78,20 @@ pub struct Options<'a> {
     pub own_files: Option<&'a own_files::OwnFiles>,
     /// Replaces the index in the user's state directory.
     pub index: Option<&'a delta::Index>,
+}
+
+/// What a transfer has done to one path at its target.
+pub struct Change<'a> {
+    pub action: Action,
+    pub path: &'a Path,
+    pub is_dir: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Create,
+    Replace,
+    Delete,
 }
 
 /// The progress of a transfer.
@@ -77,7 +105,13 @@ pub struct Totals {
 }
 
 impl Options<'_> {
-    fn count(&self, size: u64) {
+    fn report(&self, action: Action, path: impl AsRef<Path>, is_dir: bool) {
+        self.on_change.iter().for_each(|on_change| on_change(Change { action, path: path.as_ref(), is_dir }));
+    }
+
+    /// Notes a file or symlink that has arrived at `target`.
+    fn count(&self, target: impl AsRef<Path>, has_replaced: bool, size: u64) {
+        self.report(if has_replaced { Action::Replace } else { Action::Create }, target, false);
         if let Some(totals) = self.totals {
             totals.files.update(|files| files + 1);
             totals.bytes.update(|bytes| bytes.saturating_add(size));
@@ -90,7 +124,9 @@ impl Options<'_> {
     }
 
     fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
+        let is_match = self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir));
+        let below = path.strip_prefix(source).unwrap_or(path);
+        self.files_from.is_some_and(|list| !list.visit(below, is_dir, is_match)) || is_match
     }
 
     /// Whether to skip one of `count` sources. The patterns for a single directory are meant for its contents.
@@ -104,10 +140,6 @@ impl Options<'_> {
 
     fn index(&self) -> delta::Index {
         self.index.cloned().unwrap_or_else(delta::Index::of_user)
-    }
-
-    fn exclusions(&self, top: &Path) -> own_files::Exclusions {
-        self.own_files.map(|files| files.below(top)).unwrap_or_default()
     }
 }
 
@@ -156,10 +188,6 @@ fn published(path: &OsStr, result: anyhow::Result<Attr>) -> anyhow::Result<Optio
 
 fn with_path(path: &OsStr, error: anyhow::Error) -> anyhow::Error {
     error.downcast::<SessionError>().map_or_else(|other| other, |error| RemoteError::call(path)(error).into())
-}
-
-fn same_target(earlier: &OsStr, later: &OsStr) -> String {
-    format!("skipped {}: {} has the same target", shown(earlier), shown(later))
 }
 
 fn dir_of(path: &Path) -> &Path {

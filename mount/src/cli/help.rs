@@ -7,8 +7,8 @@ use kfs_client::connect::Access;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Get started", &["dev", "login", "doctor"]),
-    ("Browse and organize", &["ls", "cat", "stat", "du", "df", "mkdir", "cp", "mv", "rm"]),
-    ("Transfer files", &["put", "get", "sync", "watch", "shell"]),
+    ("Browse and organize", &["ls", "find", "cat", "stat", "du", "df", "mkdir", "cp", "mv", "rm"]),
+    ("Transfer files", &["put", "get", "compare", "sync", "watch", "shell"]),
     ("Go back in time", &["versions", "diff", "restore", "undelete", "snapshot", "history"]),
     ("Share folders", &["share", "shares", "unshare", "leave", "rekey"]),
     ("Manage mounts and synced folders", &["status", "flush", "warm", "recover", "bench"]),
@@ -22,18 +22,41 @@ kfs login alice@kafka1:9092
 kfs doctor --brokers kafka1:9092
 kfs ls -lh /photos
 kfs ls --deleted /docs
+kfs ls -ltr /logs
+kfs ls -S --no-glob "/scans[1]"
+kfs find /logs -type f -name "*.gz" -mtime +30 -print0 | xargs -0r kfs rm
+kfs find /photos -path "*/raw/*" -size +10M -newer /photos/last-backup --json
+kfs find /inbox -mindepth 1 -maxdepth 1 -empty -mmin +60
+kfs find --no-glob "/scans[1]"
 kfs cat /docs/notes.txt
+kfs cat --offset -1000 /logs/app.log
+kfs cat --offset 512 --count 64 --no-glob "/images/disk[1].img"
 kfs stat --json /docs/report.txt
+kfs stat --no-glob "/docs/report[1].txt"
 kfs du -d 1 /
+kfs du --no-glob "/scans[1]"
 kfs df
 kfs mkdir -p /photos/2026/summer
 kfs cp -r /project /project-copy
+kfs cp -rT --delete --exclude .git --dry-run /project /project-copy
+kfs cp -vL --no-glob -t /archive/2026 /logs/current "/logs/app[1].log"
+kfs cp -0 --files-from list /project /release
 kfs mv /docs/draft.txt /docs/report.txt
+kfs mv /inbox/a.csv /inbox/b.csv /done/
+kfs mv -t /done/today /inbox/a.csv
 kfs rm -r /project-copy
 kfs put report.txt /docs/
 kfs put -rT --update --exclude "*.tmp" project /backup/project
+kfs put -rTu --delete --dry-run site /www
+kfs put -rvL -t /backup/today photos notes.txt
+kfs put -0 --files-from list project /backup/project
 kfs get /docs/report.txt
 kfs get "/photos/*.jpg" pictures/
+kfs get -rTu --delete --dry-run /www site
+kfs get -vL --no-glob -t downloads /logs/current "/logs/app[1].log"
+kfs get -0 --files-from list /project project
+kfs compare site /www
+kfs compare -L --exclude "*.tmp" --json project /backup/project
 kfs sync ~/Documents --init /docs
 kfs sync ~/Documents --once
 kfs watch /inbox
@@ -138,7 +161,8 @@ mod tests {
     #[test]
     fn every_example_parses() {
         for line in EXAMPLES.trim().lines() {
-            let parsed = decorate(Args::command()).try_get_matches_from(words(line.as_bytes(), &['"']).unwrap());
+            let words = words(line.split(" | ").next().unwrap().as_bytes(), &['"']).unwrap();
+            let parsed = decorate(Args::command()).try_get_matches_from(crate::cli::find::with_long_flags(words));
             assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());
         }
     }

@@ -1,15 +1,18 @@
 //! `kfs ls` and `stat`: print metadata as text or JSON.
 
+use super::terminal::Terminal;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{BinaryBytes, ProgressBar};
 use kfs_client::connect::Access;
 use kfs_engines::remote::place::{Place, shown_mode};
 use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_moved, join, names, walk};
+use kfs_engines::report::Failures;
 use kfs_sys::text::{printable, shown};
 use proto::message::{Attr, FileKind, Owner};
 use proto::{Ino, Time, outln};
 use serde_json::json;
+use std::cmp::Ordering;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
@@ -23,7 +26,7 @@ pub(super) struct LsArgs {
     #[command(flatten)]
     pub format: Format,
     /// List deleted names that `kfs undelete` can bring back.
-    #[arg(long, conflicts_with_all = ["at", "recursive"])]
+    #[arg(long, conflicts_with_all = ["at", "no_glob", "recursive", "by_time", "by_size", "reverse"])]
     pub deleted: bool,
     /// With --deleted: show the user and device that deleted each name.
     #[arg(long, requires = "deleted", conflicts_with = "at")]
@@ -37,6 +40,7 @@ impl LsArgs {
     /// A lone `-h` prints help, as in every other command.
     pub fn asks_for_help(&self) -> bool {
         matches!(self.format, Format { human_readable: true, long: false, all: false, recursive: false, .. })
+            && !self.format.has_order()
     }
 }
 
@@ -54,6 +58,15 @@ pub(super) struct Format {
     /// List subdirectories and shared folders too.
     #[arg(short = 'R', long)]
     pub recursive: bool,
+    /// Sort by modification time, newest first.
+    #[arg(short = 't', overrides_with = "by_size")]
+    pub by_time: bool,
+    /// Sort by size, largest first.
+    #[arg(short = 'S')]
+    pub by_size: bool,
+    /// Reverse the order.
+    #[arg(short, long)]
+    pub reverse: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     pub json: bool,
@@ -86,7 +99,7 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
         return list_one(tree, path, format).await;
     }
     // The output has a heading if it is a directory's.
-    let visit = |(path, known): (OsString, Option<(Tree, Ino)>)| async move {
+    let list = async |(path, known): (OsString, Option<(Tree, Ino)>)| {
         let listing = if known.is_some() { Listing::Directory(Vec::new(), known) } else { open(tree, &path).await? };
         let (mut rows, dir) = match listing {
             // This is a link to a share that is gone, and its directory has listed it.
@@ -104,7 +117,7 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
             }
         }
         rows.retain(|(name, _)| format.all || !is_moved(name));
-        rows.sort_by(|a, b| a.0.cmp(&b.0));
+        rows.sort_by(|a, b| format.compare(a, b));
         let is_share_link = async |(_, attr): &Row| anyhow::Ok(format.recursive && tree.is_share_link(attr).await?);
         let links: Vec<bool> = stream::iter(&rows).map(&is_share_link).buffered(LINKS_IN_FLIGHT).try_collect().await?;
         let mut children = Vec::new();
@@ -116,6 +129,9 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
         }
         anyhow::Ok(Visited { output: Some((Some(path), rows)), children })
     };
+    let terminal = Terminal::default();
+    let failures = Failures::new(&terminal);
+    let visit = async |node| anyhow::Ok(failures.check(list(node).await)?.unwrap_or(Visited::leaf(None)));
     let mut had_heading: Option<bool> = None;
     let emit = |(dir, rows): (Option<OsString>, Vec<Row>)| {
         if !format.json && had_heading.replace(dir.is_some()).is_some_and(|had| had || dir.is_some()) {
@@ -125,18 +141,39 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
             outln!("{}:", shown(dir))?;
         }
         rows.iter().try_for_each(|(name, attr)| match &dir {
-            Some(dir) if format.json => format.print(join(dir, OsStr::from_bytes(name)).as_bytes(), attr),
-            _ => format.print(name, attr),
+            Some(dir) if format.json => format.print(None, join(dir, OsStr::from_bytes(name)).as_bytes(), attr),
+            _ => format.print(None, name, attr),
         })
     };
-    walk(paths.iter().map(|path| (path.clone(), None)).collect(), &ProgressBar::hidden(), visit, emit).await
+    let roots = if format.has_order() { sorted(tree, paths, format, &failures).await? } else { paths.to_vec() };
+    walk(roots.into_iter().map(|path| (path, None)).collect(), &ProgressBar::hidden(), &visit, emit).await?;
+    failures.finish()
+}
+
+/// The command's own paths in order, with the directories last.
+async fn sorted(
+    tree: &Tree,
+    paths: &[OsString],
+    format: Format,
+    failures: &Failures<'_>,
+) -> anyhow::Result<Vec<OsString>> {
+    let (mut entries, mut rows, mut virtual_dirs) =
+        (std::pin::pin!(tree.open_all(paths).zip(stream::iter(paths))), Vec::new(), Vec::new());
+    while let Some((entry, path)) = entries.next().await {
+        match entry {
+            Err(RemoteError::OutsideShares { .. }) => virtual_dirs.push(path.clone()),
+            entry => rows.extend(failures.check(entry)?.map(|entry| (path.as_bytes().to_vec(), entry.attr))),
+        }
+    }
+    rows.sort_by(|a, b| (a.1.kind == FileKind::Dir).cmp(&(b.1.kind == FileKind::Dir)).then(format.compare(a, b)));
+    Ok(rows.iter().map(|(path, _)| OsStr::from_bytes(path).to_owned()).chain(virtual_dirs).collect())
 }
 
 async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<()> {
-    // Listings up to this size are sorted. Larger ones are streamed, to bound memory.
+    // Listings up to this size are sorted. Larger ones are streamed to bound memory, unless a flag asks for an order.
     const SORTED_ENTRIES: usize = 100_000;
     let (mut rows, dir) = match open(tree, path).await? {
-        Listing::File(attr) => return format.print(path.as_bytes(), &attr),
+        Listing::File(attr) => return format.print(None, path.as_bytes(), &attr),
         Listing::Directory(rows, dir) => (rows, dir),
     };
     if let Some((tree, ino)) = dir {
@@ -145,13 +182,17 @@ async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<(
             if format.all || !is_moved(entry.name.as_bytes()) {
                 rows.push((entry.name.as_bytes().to_vec(), entry.attr));
             }
-            is_streaming |= rows.len() > SORTED_ENTRIES;
-            if is_streaming { rows.drain(..).try_for_each(|(name, attr)| format.print(&name, &attr)) } else { Ok(()) }
+            is_streaming |= rows.len() > SORTED_ENTRIES && !format.has_order();
+            if is_streaming {
+                rows.drain(..).try_for_each(|(name, attr)| format.print(Some(path), &name, &attr))
+            } else {
+                Ok(())
+            }
         })
         .await?;
     }
-    rows.sort_by(|a, b| a.0.cmp(&b.0));
-    rows.iter().try_for_each(|(name, attr)| format.print(name, attr))
+    rows.sort_by(|a, b| format.compare(a, b));
+    rows.iter().try_for_each(|(name, attr)| format.print(Some(path), name, attr))
 }
 
 async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
@@ -173,9 +214,23 @@ async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
 }
 
 impl Format {
-    fn print(self, name: &[u8], attr: &Attr) -> anyhow::Result<()> {
+    fn has_order(self) -> bool {
+        self.by_time || self.by_size || self.reverse
+    }
+
+    fn compare(self, (a_name, a): &Row, (b_name, b): &Row) -> Ordering {
+        let key = |attr: &Attr| (self.by_time.then_some(attr.mtime), self.by_size.then_some(attr.size));
+        let order = key(b).cmp(&key(a)).then(a_name.cmp(b_name));
+        if self.reverse { order.reverse() } else { order }
+    }
+
+    /// Without `dir`, JSON takes `name` for the whole path.
+    fn print(self, dir: Option<&OsStr>, name: &[u8], attr: &Attr) -> anyhow::Result<()> {
         let line = match self {
-            Format { json: true, .. } => to_json(name, attr).to_string(),
+            Format { json: true, .. } => {
+                let own = OsStr::from_bytes(name);
+                with_path(to_json(name, attr), &dir.map_or(own.to_owned(), |dir| join(dir, own))).to_string()
+            }
             Format { long: true, .. } => long_line(name, attr, self),
             _ => printable(name),
         };
@@ -193,23 +248,18 @@ pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Re
     list_one(remote, path, Format { long, ..Format::default() }).await
 }
 
-pub(super) async fn stat(tree: &Tree, paths: &[OsString], args: &StatArgs) -> anyhow::Result<()> {
-    let mut entries = std::pin::pin!(tree.open_all(paths));
-    while let Some(Entry { path, attr, .. }) = entries.try_next().await? {
-        if args.json {
-            outln!("{}", to_json(path.as_bytes(), &attr))?;
-            continue;
-        }
-        outln!("  File: {}", printable(path.as_bytes()))?;
-        outln!("  Kind: {}  Inode: {}  Links: {}", kind_name(attr.kind), attr.ino.0, attr.nlink)?;
-        outln!("  Size: {}  Stored: {}", attr.size, attr.allocated)?;
-        outln!("  Mode: {:04o}  Uid: {}  Gid: {}", shown_mode(attr.kind, attr.mode), owner(attr.uid), owner(attr.gid))?;
-        outln!("Access: {}", format_utc(attr.atime))?;
-        outln!("Modify: {}", format_utc(attr.mtime))?;
-        outln!("Change: {}", format_utc(attr.ctime))?;
-        outln!("Version: {}", attr.version)?;
+pub(super) fn stat(Entry { path, attr, .. }: &Entry, args: &StatArgs) -> anyhow::Result<()> {
+    if args.json {
+        return Ok(outln!("{}", with_path(to_json(path.as_bytes(), attr), path))?);
     }
-    Ok(())
+    outln!("  File: {}", printable(path.as_bytes()))?;
+    outln!("  Kind: {}  Inode: {}  Links: {}", kind_name(attr.kind), attr.ino.0, attr.nlink)?;
+    outln!("  Size: {}  Stored: {}", attr.size, attr.allocated)?;
+    outln!("  Mode: {:04o}  Uid: {}  Gid: {}", shown_mode(attr.kind, attr.mode), owner(attr.uid), owner(attr.gid))?;
+    outln!("Access: {}", format_utc(attr.atime))?;
+    outln!("Modify: {}", format_utc(attr.mtime))?;
+    outln!("Change: {}", format_utc(attr.ctime))?;
+    Ok(outln!("Version: {}", attr.version)?)
 }
 
 pub(super) fn kind_name(kind: FileKind) -> &'static str {
@@ -276,6 +326,12 @@ pub(super) fn format_utc(time: Time) -> String {
         Some(date) => date.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
         None => format!("@{}", time.secs),
     }
+}
+
+pub(super) fn with_path(mut object: serde_json::Value, path: &OsStr) -> serde_json::Value {
+    object["path"] = path.to_string_lossy().into();
+    object["path_base64"] = path.to_str().is_none().then(|| BASE64_STANDARD.encode(path.as_bytes())).into();
+    object
 }
 
 pub(super) fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {

@@ -1,6 +1,7 @@
-//! Runs the commands that read the tree as it is now or with `--at`: `ls`, `stat`, `du`, `cat` and `get`.
+//! Runs the commands that read the tree as it is now or with `--at`: `ls`, `find`, `stat`, `du`, `cat` and `get`.
 
 use super::connection;
+use super::find::FindArgs;
 use super::history::print_deleted;
 use super::list::{self, LsArgs, StatArgs};
 use super::space::{self, DuArgs};
@@ -8,75 +9,133 @@ use super::terminal::Terminal;
 use super::transfer::{self, GetArgs};
 use crate::location::Location;
 use crate::location::spelling::Intent;
-use futures_util::TryStreamExt;
+use futures_util::StreamExt;
 use kfs_client::connect::{Access, load_config};
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
-use kfs_engines::remote::Tree;
+use kfs_engines::remote::{Entry, Tree};
+use kfs_engines::report::Failures;
 use kfs_engines::transfer::flow::Rate;
-use kfs_engines::transfer::write_entry;
+use kfs_engines::transfer::write_range;
 use kfs_sys::text::shown;
 use proto::config::Config;
 use proto::message::FileKind;
 use std::ffi::OsString;
+use std::ops::Range;
 
-/// A command's arguments plus `--at`.
+/// A command's arguments plus `--at` and `--no-glob`.
 #[derive(clap::Args)]
 pub(super) struct WithAt<T: clap::Args> {
     #[command(flatten)]
     pub args: T,
+    #[command(flatten)]
+    pub view: View,
+}
+
+/// Which tree a command reads, and how it finds its paths there.
+#[derive(clap::Args)]
+pub(super) struct View {
     #[arg(long, value_name = "WHEN", help = when::HELP)]
-    pub at: Option<Moment>,
+    at: Option<Moment>,
+    /// Take remote paths literally, even if they contain * ? [ or {.
+    #[arg(long)]
+    no_glob: bool,
 }
 
 #[derive(clap::Args)]
 pub(super) struct CatArgs {
     #[command(flatten)]
     access: Access,
+    /// Start at this byte of each file. A negative offset counts from the end.
+    #[arg(long, value_name = "BYTES", allow_negative_numbers = true, default_value = "0", hide_default_value = true)]
+    offset: i64,
+    /// Print at most this many bytes of each file.
+    #[arg(long, value_name = "BYTES")]
+    count: Option<u64>,
     /// Remote files or patterns.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
 
-pub(super) fn ls(WithAt { args, at }: WithAt<LsArgs>) -> anyhow::Result<()> {
+impl View {
+    /// The tree as it is now or at WHEN, and the paths in it that match.
+    pub async fn open(&self, home: &Tree, patterns: &[OsString]) -> anyhow::Result<(Tree, Vec<OsString>)> {
+        let paths = match &self.at {
+            _ if self.no_glob => patterns.to_vec(),
+            None => home.expand(patterns).await?,
+            Some(at) => glob::expand(home, patterns, &[Some(at)]).await?,
+        };
+        let Some(at) = &self.at else { return Ok((home.clone(), paths)) };
+        Ok((past::enter(home, &paths, at, &Terminal::default()).await?, paths))
+    }
+}
+
+impl CatArgs {
+    fn range(&self, size: u64) -> Range<u64> {
+        let distance = self.offset.unsigned_abs();
+        let (start, end) = if self.offset < 0 { (size.saturating_sub(distance), size) } else { (distance, u64::MAX) };
+        start..end.min(start.saturating_add(self.count.unwrap_or(u64::MAX)))
+    }
+}
+
+pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
     if args.deleted {
         anyhow::ensure!(args.paths.len() <= 1, "--deleted takes one directory, or one pattern in quotes");
         return connection::read(locate(&args.access, &args.paths)?, async |home, paths| {
             print_deleted(home, &paths[0], &args).await
         });
     }
-    read(&args.access, &args.paths, at, Reads::Metadata, async |tree, paths, _| {
+    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
         list::ls(tree, paths, args.format).await
     })
 }
 
-pub(super) fn stat(WithAt { args, at }: WithAt<StatArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, at, Reads::Metadata, async |tree, paths, _| list::stat(tree, paths, &args).await)
+pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()> {
+    read(&args.access, args.paths()?, view, Reads::Metadata, async |tree, paths, _| args.search(tree, paths).await)
 }
 
-pub(super) fn du(WithAt { args, at }: WithAt<DuArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, at, Reads::Metadata, async |tree, paths, _| space::du(tree, paths, &args).await)
+pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {
+    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
+        each_entry(tree, paths, async |entry| list::stat(&entry, &args)).await
+    })
 }
 
-pub(super) fn cat(WithAt { args, at }: WithAt<CatArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, at, Reads::Files, async |tree, paths, _| {
-        let (mut entries, mut skipped) = (std::pin::pin!(tree.open_all(paths)), Vec::new());
-        while let Some(entry) = entries.try_next().await? {
-            match entry.attr.kind {
-                FileKind::File => write_entry(&entry, Rate::default(), std::io::stdout().lock()).await?,
-                kind => skipped.push(format!("{} is a {}", shown(&entry.path), list::kind_name(kind))),
-            }
+pub(super) fn du(WithAt { args, view }: WithAt<DuArgs>) -> anyhow::Result<()> {
+    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
+        each_entry(tree, paths, async |entry| space::du(&entry, paths, &args).await).await
+    })
+}
+
+pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> {
+    let print = async |entry: Entry| match entry.attr.kind {
+        FileKind::File => {
+            write_range(&entry, args.range(entry.attr.size), Rate::default(), std::io::stdout().lock()).await
         }
-        anyhow::ensure!(skipped.is_empty(), "{}; `kfs cat` prints only files", skipped.join(", "));
-        Ok(())
+        kind => anyhow::bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
+    };
+    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| each_entry(tree, paths, print).await)
+}
+
+pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {
+    let ((sources, to), reads) =
+        (args.split()?, if args.flags.copy.is_recursive() { Reads::Trees } else { Reads::Files });
+    read(&args.access, sources, view, reads, async |tree, paths, config| {
+        transfer::download(tree, &args.flags, paths, to, config).await
     })
 }
 
-pub(super) fn get(WithAt { args, at }: WithAt<GetArgs>) -> anyhow::Result<()> {
-    let reads = if args.flags.recursive { Reads::Trees } else { Reads::Files };
-    read(&args.access, args.sources(), at, reads, async |tree, paths, config| {
-        transfer::get(tree, &args, paths, config).await
-    })
+/// Runs `work` for each path in order, and continues after one has failed.
+async fn each_entry(
+    tree: &Tree,
+    paths: &[OsString],
+    work: impl AsyncFn(Entry) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let terminal = Terminal::default();
+    let (failures, mut entries) = (Failures::new(&terminal), std::pin::pin!(tree.open_all(paths)));
+    while let Some(entry) = entries.next().await {
+        failures.check(async { work(entry?).await }.await)?;
+    }
+    failures.finish()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,24 +150,24 @@ enum Reads {
 fn read(
     access: &Access,
     paths: &[OsString],
-    at: Option<Moment>,
+    view: View,
     reads: Reads,
     work: impl AsyncFnOnce(&Tree, &[OsString], Option<&Config>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let Some(at) = at else {
+    if view.at.is_none() {
         let config = load_config(&access.options())?;
         let config = if reads == Reads::Metadata { config.for_metadata_only() } else { config };
         return connection::with_config(&config, paths, Intent::Read, async |home| {
-            let paths = if paths.is_empty() { vec!["/".into()] } else { home.expand(paths).await? };
+            let paths = if paths.is_empty() { vec!["/".into()] } else { view.open(home, paths).await?.1 };
             work(home, &paths, Some(&config)).await
         });
-    };
+    }
     let location = locate(access, paths)?;
     // Ignore a configuration error here: a mount's login needs no configuration, and any other login reports the error.
     let config = (reads == Reads::Trees).then(|| location.config().ok().cloned()).flatten();
     connection::read(location, async |home, paths| {
-        let paths = glob::expand(home, paths, &[Some(&at)]).await?;
-        work(&past::enter(home, &paths, &at, &Terminal::default()).await?, &paths, config.as_ref()).await
+        let (tree, paths) = view.open(home, paths).await?;
+        work(&tree, &paths, config.as_ref()).await
     })
 }
 

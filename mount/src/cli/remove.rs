@@ -4,12 +4,15 @@ use super::connection::with_paths;
 use super::terminal::Terminal;
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, bail};
+use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
 use kfs_engines::remote::{Pattern, RemoteError, Tree};
-use kfs_engines::report::{Reporter, Work};
+use kfs_engines::report::{Failures, Reporter, Work};
 use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::slice::from_ref;
+
+const FILES_IN_FLIGHT: usize = 64;
 
 #[derive(clap::Args)]
 pub(super) struct RmArgs {
@@ -28,10 +31,15 @@ pub(super) struct RmArgs {
 
 pub(super) fn run(args: &RmArgs) -> Result<()> {
     with_paths(&args.access, &args.paths, Intent::Change, async |home| {
-        for path in &args.paths {
-            remove(home, path, args).await?;
+        let terminal = Terminal::default();
+        let failures = Failures::new(&terminal);
+        // Trees go one by one, because they may overlap.
+        let in_flight = if args.recursive { 1 } else { FILES_IN_FLIGHT };
+        let mut removals = stream::iter(&args.paths).map(|path| remove(home, path, args)).buffered(in_flight);
+        while let Some(removed) = removals.next().await {
+            failures.check(removed)?;
         }
-        Ok(())
+        failures.finish()
     })
 }
 

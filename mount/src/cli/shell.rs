@@ -9,19 +9,17 @@ pub(super) mod syntax;
 
 use super::connection::{check_paths, explained, with_uploads};
 use super::list;
-use super::read::WithAt;
+use super::read::{View, WithAt};
 use super::terminal::Terminal;
-use super::transfer::{download, split_target, upload};
+use super::transfer::{download, upload};
 use crate::location::looks_local;
 use crate::location::spelling::Intent;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use input::Input;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::history::when::Moment;
-use kfs_engines::history::{glob, past};
 use kfs_engines::remote::{Remote, RemoteError, Tree};
-use kfs_engines::transfer::{self, STANDARD, Uploaders};
+use kfs_engines::transfer::{self, Uploaders, is_standard_input};
 use kfs_sys::text::shown;
 use paths::{WorkingDir, ends_with_dots, expand_home, expand_local};
 use proto::config::Config;
@@ -97,16 +95,16 @@ impl Shell<'_> {
             Command::Pwd => Ok(outln!("{}", shown(self.dir.path()))?),
             Command::Cd { dir } => self.cd(&dir).await,
             Command::Put(args) => self.put(&args).await,
-            Command::Ls(WithAt { args: LsArgs { format, paths }, at }) => {
+            Command::Ls(WithAt { args: LsArgs { format, paths }, view }) => {
                 let paths = if paths.is_empty() { vec![self.dir.path().into()] } else { paths };
-                let (tree, paths) = self.find(&paths, at).await?;
+                let (tree, paths) = self.find(&paths, view).await?;
                 list::ls(&tree, &paths, format).await
             }
-            Command::Get(WithAt { args: TransferArgs { flags, paths }, at }) => {
-                flags.check_paths(&paths)?;
-                let (typed, to) = split_target(&paths, ".".as_ref());
-                let (tree, sources) = self.find(typed, at).await?;
-                download(&tree, &flags, typed, &sources, &expand_home(to), Some(self.config)).await
+            Command::Get(WithAt { args: TransferArgs { flags, paths }, view }) => {
+                let (typed, to) = flags.copy.split(&paths, Some("."))?;
+                refuse_standard_input("get", flags.copy.files_from.iter().map(|list| list.as_os_str()))?;
+                let (tree, sources) = self.find(typed, view).await?;
+                download(&tree, &flags, &sources, &expand_home(to), Some(self.config)).await
             }
         }
     }
@@ -123,26 +121,21 @@ impl Shell<'_> {
     }
 
     async fn put(&self, TransferArgs { flags, paths }: &TransferArgs) -> Result<()> {
-        flags.check_paths(paths)?;
         let here = if self.dir.path() == Path::new("/") && !looks_local(".".as_ref()) { "/" } else { "." };
-        let (patterns, to) = split_target(paths, here.as_ref());
+        let (patterns, to) = flags.copy.split(paths, Some(here))?;
         let sources = patterns.iter().map(|path| expand_local(path)).collect::<Result<Vec<_>>>()?.concat();
-        ensure!(
-            sources.iter().all(|source| source != STANDARD),
-            "put: standard input holds the shell's commands; start a local path with ./ for a file named -"
-        );
+        let list = flags.copy.files_from.iter().map(|list| list.as_os_str());
+        refuse_standard_input("put", sources.iter().map(OsString::as_os_str).chain(list))?;
         let to = self.checked(to, Intent::Change).await?;
         upload(self.remote, self.uploaders, flags, &sources, &to, None, self.config).await
     }
 
     /// The tree as it is now or at a moment, and the paths in it that match.
-    async fn find(&self, patterns: &[OsString], at: Option<Moment>) -> Result<(Tree, Vec<OsString>)> {
+    async fn find(&self, patterns: &[OsString], view: View) -> Result<(Tree, Vec<OsString>)> {
         let home: &Tree = self.remote;
         let patterns = Vec::from_iter(patterns.iter().map(|path| self.dir.resolve(path)));
         check_paths(home, &patterns, Intent::Read).await?;
-        let Some(at) = at else { return Ok((home.clone(), home.expand(&patterns).await?)) };
-        let paths = glob::expand(home, &patterns, &[Some(&at)]).await?;
-        Ok((past::enter(home, &paths, &at, &Terminal::default()).await?, paths))
+        view.open(home, &patterns).await
     }
 
     async fn execute_plain(&self, command: PlainCommand) -> Result<()> {
@@ -163,10 +156,10 @@ impl Shell<'_> {
                 explain_error("DOWNLOAD", remote.resolve(&name).await)?;
                 // Follow a local symlink only if the user named it. Otherwise it may come from an earlier download.
                 let (target, file) = match &file {
-                    Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
-                    None => (".".into(), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),
+                    Some(file) => (Path::new(file), file.as_os_str()),
+                    None => (Path::new("."), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),
                 };
-                transfer::get_one(remote, &name, &target, &Terminal::new(true)).await?;
+                transfer::get_one(remote, &name, target, &Terminal::new(true)).await?;
                 outln!("downloaded {} to {}", name.display(), file.display())?;
                 Ok(())
             }
@@ -194,6 +187,14 @@ impl Shell<'_> {
         check_paths(self.remote, from_ref(&path), intent).await?;
         Ok(path)
     }
+}
+
+fn refuse_standard_input<'p>(command: &str, mut inputs: impl Iterator<Item = &'p OsStr>) -> Result<()> {
+    ensure!(
+        !inputs.any(is_standard_input),
+        "{command}: standard input holds the shell's commands; start a local path with ./ for a file named -"
+    );
+    Ok(())
 }
 
 /// Rewords "not found" and "not permitted" for the shell, and adds the command's name to any error.

@@ -8,7 +8,7 @@ use indicatif::BinaryBytes;
 use kfs_client::connect::Access;
 use kfs_engines::remote::place::{is_visible, path_of, share_path};
 use kfs_engines::remote::session::Session;
-use kfs_engines::remote::{Tree, Usage, join, wrong};
+use kfs_engines::remote::{Entry, Tree, Usage, join, wrong};
 use kfs_engines::report::{Reporter, Work};
 use kfs_sys::text::shown;
 use proto::message::{HistoryRequest, HistoryUsage, Op, Outcome, Resource, Role, ShareInfo, View};
@@ -57,30 +57,27 @@ pub(super) struct DfArgs {
     path: Option<OsString>,
 }
 
-pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs) -> Result<()> {
+/// Prints the usage of `top`, which is one of the command's `paths`.
+pub(super) async fn du(top: &Entry, paths: &[OsString], args: &DuArgs) -> Result<()> {
     // The released JSON of a single total has no path.
     let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && paths != args.paths;
-    for path in paths {
-        let top = tree.open(path).await?;
-        let progress = Terminal::default().progress(Work::Entries("listing"));
-        let (subdirs, total) =
-            Usage::by_directory(&top.tree, &top.attr, args.max_depth.unwrap_or(0), &progress).await?;
-        drop(progress);
-        for share in total.omitted_shares(&top.tree).await? {
-            errln!("kfs: the total leaves out the linked share {share}; run `kfs du` on that path");
-        }
-        let subdirs = subdirs.into_iter().map(|(dir, usage)| (join(path, dir.as_os_str()), usage));
-        for (path, usage) in subdirs.chain([(path.clone(), total)]) {
-            let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
-            if args.json {
-                let mut object = json!({ "bytes": bytes, "files": files, "directories": dirs });
-                if has_path_key {
-                    object["path"] = path.to_string_lossy().into();
-                }
-                outln!("{object}")?;
-            } else {
-                outln!("{} in {files} files and {dirs} directories: {}", BinaryBytes(bytes), shown(path))?;
+    let progress = Terminal::default().progress(Work::Entries("listing"));
+    let (subdirs, total) = Usage::by_directory(&top.tree, &top.attr, args.max_depth.unwrap_or(0), &progress).await?;
+    drop(progress);
+    for share in total.omitted_shares(&top.tree).await? {
+        errln!("kfs: the total leaves out the linked share {share}; run `kfs du` on that path");
+    }
+    let subdirs = subdirs.into_iter().map(|(dir, usage)| (join(&top.path, dir.as_os_str()), usage));
+    for (path, usage) in subdirs.chain([(top.path.clone(), total)]) {
+        let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
+        if args.json {
+            let mut object = json!({ "bytes": bytes, "files": files, "directories": dirs });
+            if has_path_key {
+                object["path"] = path.to_string_lossy().into();
             }
+            outln!("{object}")?;
+        } else {
+            outln!("{} in {files} files and {dirs} directories: {}", BinaryBytes(bytes), shown(path))?;
         }
     }
     Ok(())

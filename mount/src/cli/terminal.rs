@@ -14,11 +14,20 @@ impl Terminal {
     pub fn new(hides_progress: bool) -> Terminal {
         Terminal { hides_progress, ..Terminal::default() }
     }
+
+    /// Prints a line on stdout, above the progress bars.
+    pub fn print(&self, line: &str) -> Result<(), proto::print::PrintError> {
+        self.bars.suspend(|| proto::outln!("{line}"))
+    }
 }
 
 impl Reporter for Terminal {
     fn notice(&self, text: String) {
         self.bars.suspend(|| proto::errln!("kfs: {text}"));
+    }
+
+    fn failure(&self, error: &anyhow::Error) {
+        self.bars.suspend(|| super::failure::print(error));
     }
 
     fn progress(&self, work: Work) -> ProgressBar {

@@ -1,17 +1,18 @@
 //! `kfs put` and `kfs get`.
 
 use super::connection::{check_paths, with_uploads};
+use super::failure::Usage;
 use super::own_files;
 use super::terminal::{Terminal, ask};
+use super::transfer_flags::CopyFlags;
 use crate::location::spelling::{Intent, explain_missing};
 use crate::location::{from_root, looks_local};
 use anyhow::{Result, ensure};
 use indicatif::BinaryBytes;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::remote::{self, Remote, Tree, means_directory};
-use kfs_engines::transfer::exclude::Pattern;
+use kfs_engines::remote::{Remote, Tree, means_directory};
 use kfs_engines::transfer::flow::Rate;
-use kfs_engines::transfer::{self, Options, STANDARD, Totals, Uploaders};
+use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Totals, Uploaders, is_standard_input};
 use kfs_sys::text::shown;
 use proto::config::Config;
 use proto::message::FileKind;
@@ -20,7 +21,7 @@ use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, absolute};
 use std::time::{Duration, Instant};
 
-const ONE_PATH: &str = "the source or the target is missing; name both";
+const ONE_PATH: Usage = Usage("the source or the target is missing; name both");
 
 #[derive(clap::Args)]
 pub(super) struct PutArgs {
@@ -29,7 +30,7 @@ pub(super) struct PutArgs {
     #[command(flatten)]
     flags: Flags,
     /// Delete each file once a server has it on disk, unless it has changed or is open for writing. Directories stay.
-    #[arg(long = "move")]
+    #[arg(long = "move", conflicts_with_all = ["delete", "dereference"])]
     moves: bool,
     /// Move only files that were last written or renamed at least this long ago, such as 30s or 5m.
     #[arg(long, value_name = "TIME", requires = "moves", value_parser = humantime::parse_duration)]
@@ -54,66 +55,45 @@ pub(super) struct GetArgs {
 
 #[derive(clap::Args)]
 pub(super) struct Flags {
-    /// Copy directories and their contents.
-    #[arg(short, long)]
-    pub recursive: bool,
-    /// Keep modification times.
-    #[arg(short, long)]
-    preserve: bool,
-    /// Skip files that exist at the target.
-    #[arg(short, long)]
-    no_clobber: bool,
+    #[command(flatten)]
+    pub copy: CopyFlags,
     /// Skip files whose content equals the target's. A target that differs is replaced, even if it is newer.
     #[arg(short, long)]
     update: bool,
-    /// Skip files and directories that match, such as '*.tmp' or build/cache. Can be repeated.
-    #[arg(long, value_name = "GLOB")]
-    exclude: Vec<Pattern>,
-    /// Make the target a copy of the source, instead of copying into it.
-    #[arg(short = 'T', long)]
-    no_target_directory: bool,
     /// Transfer at most RATE bytes of content per second, such as 500K or 2M.
     #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true)]
     bwlimit: Rate,
-    /// Hide the progress bar and the summary.
-    #[arg(short, long)]
-    quiet: bool,
 }
 
 impl GetArgs {
-    pub fn sources(&self) -> &[OsString] {
-        split_target(&self.paths, ".".as_ref()).0
+    /// The sources and the target.
+    pub fn split(&self) -> Result<(&[OsString], &OsStr)> {
+        let (sources, to) = self.flags.copy.split(&self.paths, Some("."))?;
+        ensure!(self.paths.len() > 1 || to != "." || Path::new(&sources[0]) != Path::new("."), ONE_PATH);
+        Ok((sources, to))
     }
 }
 
 pub(super) fn put(args: &PutArgs) -> Result<()> {
-    args.flags.check_paths(&args.paths)?;
-    // If a local glob matches nothing, the target is the only path.
-    ensure!(args.paths.len() > 1 || !args.moves && Path::new(&args.paths[0]) != Path::new("/"), ONE_PATH);
     // Below the top of a mount or synced folder, `.` is refused as ambiguous.
     let root = if args.paths.len() == 1 && looks_local(".".as_ref()) { "." } else { "/" };
-    let (sources, to) = split_target(&args.paths, root.as_ref());
+    // If a local glob matches nothing, the target is the only path.
+    let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then_some(root);
+    let (sources, to) = args.flags.copy.split(&args.paths, default)?;
     let config = load_config(&args.access.options())?;
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
-    let may_ask = stdin().is_terminal() && stderr().is_terminal();
+    let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run;
     let move_after = args.moves.then(|| args.min_age.unwrap_or_default());
     with_uploads(&config, async |home, uploaders| {
         check_paths(home, &[to.into()], if is_source { Intent::Create } else { Intent::Change }).await?;
-        if (may_ask || args.moves) && !is_source && !args.flags.no_target_directory {
+        if (may_ask || args.moves) && !is_source && args.flags.copy.target() == TargetMode::Auto {
             confirm_target(home, sources, to, may_ask).await?;
         }
         upload(home, uploaders, &args.flags, sources, to, move_after, &config)
             .await
             .map_err(|error| explain_missing(error, &[to.into()]))
     })
-}
-
-/// `sources` are the remote paths for [`GetArgs::sources`].
-pub(super) async fn get(tree: &Tree, args: &GetArgs, sources: &[OsString], config: Option<&Config>) -> Result<()> {
-    args.flags.check_paths(&args.paths)?;
-    ensure!(args.paths.len() > 1 || Path::new(&args.paths[0]) != Path::new("."), ONE_PATH);
-    download(tree, &args.flags, args.sources(), sources, split_target(&args.paths, ".".as_ref()).1, config).await
 }
 
 pub(super) async fn upload(
@@ -128,73 +108,39 @@ pub(super) async fn upload(
     let work = async |options: Options<'_>, terminal: &Terminal| {
         transfer::put(home, uploaders, sources, to, Options { move_after, ..options }, terminal).await
     };
-    flags.run("uploaded", sources, Some(config), work).await
+    flags.run(Some("uploaded"), Some(config), work).await
 }
 
-/// `sources` are the remote paths that the `typed` ones match.
 pub(super) async fn download(
     tree: &Tree,
     flags: &Flags,
-    typed: &[OsString],
     sources: &[OsString],
     to: &OsStr,
     config: Option<&Config>,
 ) -> Result<()> {
-    if to != STANDARD {
-        // The user has not chosen the order of a pattern's matches, so none may win.
-        let refuses_clashes =
-            typed.iter().any(|path| remote::Pattern::base_dir(path).is_some() && !sources.contains(path));
-        let work = async |options: Options<'_>, terminal: &Terminal| {
-            transfer::get(tree, sources, Path::new(to), Options { refuses_clashes, ..options }, terminal).await
-        };
-        return flags.run("downloaded", sources, config, work).await;
-    }
-    for source in sources {
-        if !flags.exclude.iter().any(|pattern| pattern.matches(source.as_ref(), source.as_ref(), false)) {
-            transfer::write_content(tree, source, flags.bwlimit, std::io::stdout().lock()).await?;
-        }
-    }
-    Ok(())
-}
-
-/// The sources and the target. A single path is a source.
-pub(super) fn split_target<'a>(paths: &'a [OsString], default: &'a OsStr) -> (&'a [OsString], &'a OsStr) {
-    match paths {
-        [sources @ .., to] if !sources.is_empty() => (sources, to),
-        _ => (paths, default),
-    }
+    let work = async |options: Options<'_>, terminal: &Terminal| {
+        transfer::get(tree, sources, to.as_ref(), options, terminal).await
+    };
+    flags.run((to != STANDARD).then_some("downloaded"), config, work).await
 }
 
 impl Flags {
-    pub fn check_paths(&self, paths: &[OsString]) -> Result<()> {
-        ensure!(!self.no_target_directory || paths.len() > 1, "-T needs a target; name it after the source");
-        Ok(())
-    }
-
-    /// Runs a transfer, and prints its summary on a terminal.
+    /// Runs a transfer. On a terminal, it then prints a summary that starts with `verb`.
     async fn run(
         &self,
-        verb: &str,
-        sources: &[OsString],
+        verb: Option<&str>,
         config: Option<&Config>,
         work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
     ) -> Result<()> {
-        ensure!(!self.no_target_directory || sources.len() == 1, "-T takes one source; omit it to copy several");
         let (own_files, totals, started) = (own_files::list(config), Totals::default(), Instant::now());
-        let options = Options {
-            recursive: self.recursive,
-            preserve: self.preserve,
-            no_clobber: self.no_clobber,
-            update: self.update,
-            no_target_directory: self.no_target_directory,
-            exclude: &self.exclude,
-            totals: Some(&totals),
-            bwlimit: self.bwlimit,
-            own_files: Some(&own_files),
-            ..Options::default()
+        let Flags { ref copy, update, bwlimit } = *self;
+        let work = async |options: Options<'_>, terminal: &Terminal| {
+            work(Options { update, bwlimit, totals: Some(&totals), own_files: Some(&own_files), ..options }, terminal)
+                .await
         };
-        let result = work(options, &Terminal::new(self.quiet)).await;
-        if !self.quiet && stderr().is_terminal() && (result.is_ok() || totals.files.get() > 0) {
+        let result = copy.run(work).await;
+        let is_shown = !copy.quiet && !copy.dry_run && stderr().is_terminal();
+        if let Some(verb) = verb.filter(|_| is_shown && (result.is_ok() || totals.files.get() > 0)) {
             proto::errln!("kfs: {verb} {}", summary(&totals, started.elapsed()));
         }
         result
@@ -226,7 +172,7 @@ async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, may_ask: 
     };
     let (doubt, advice) = match sources {
         // The answer would be taken from the data.
-        [source] if source == STANDARD => return Ok(()),
+        [source] if is_standard_input(source) => return Ok(()),
         _ if looks_like_address(to) => {
             ("looks like an address", "choose the server with `kfs login`, and give only a path as the target")
         }

@@ -1,7 +1,7 @@
 //! The handle's error type, and the kind of each error of the engines.
 
-use kfs_engines::remote::RemoteError;
 use kfs_engines::remote::session::{Cause, SessionError};
+use kfs_engines::remote::{Advised, RemoteError};
 use kfs_engines::transfer::download::Overwritten;
 use kfs_engines::watch::WatchError;
 use kfs_sys::text::shown;
@@ -122,12 +122,16 @@ impl From<io::Error> for Error {
     }
 }
 
-fn engine_kind(error: &anyhow::Error) -> ErrorKind {
+pub(crate) fn engine_kind(error: &anyhow::Error) -> ErrorKind {
     (error.downcast_ref().map(Error::kind))
         .or_else(|| error.downcast_ref().map(remote_kind))
         .or_else(|| error.downcast_ref().map(session_kind))
         .or_else(|| error.downcast_ref().map(watch_kind))
         .or_else(|| error.downcast_ref().map(Cause::of_log).map(cause_kind))
+        .or_else(|| error.downcast_ref().map(Cause::of_call).map(cause_kind))
+        .or_else(|| error.downcast_ref().map(Cause::of_connect).map(cause_kind))
+        .or_else(|| error.downcast_ref().map(Cause::of_account).map(cause_kind))
+        .or_else(|| error.downcast_ref().map(|advised: &Advised| engine_kind(&advised.error)))
         .or_else(|| error.is::<Overwritten>().then_some(ErrorKind::Changed))
         .unwrap_or(ErrorKind::Other)
 }

@@ -4,8 +4,8 @@
 //! sees the same file there. A bare name, without a leading `.` or `..`, also passes if the shell sees none.
 
 use super::{Origin, from_root, renames};
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use kfs_engines::remote::{RemoteError, Tree};
+use anyhow::{Context, Result, bail, ensure};
+use kfs_engines::remote::{Advised, RemoteError, Tree};
 use kfs_engines::report::Reporter;
 use kfs_sys::control::{self, Connection};
 use kfs_sys::mountinfo;
@@ -85,7 +85,7 @@ pub fn explain_missing(error: anyhow::Error, paths: &[OsString]) -> anyhow::Erro
         && let Ok(Some((_, remote))) = Origin::of_path(&mounts, path)
         && remote != from_root(path)
     {
-        return anyhow!("{error:#}; this command needs a remote path: write {}", quoted(from_root(remote)));
+        return Advised::wrap(error, format!("this command needs a remote path: write {}", quoted(from_root(remote))));
     }
     error
 }

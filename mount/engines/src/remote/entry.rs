@@ -1,12 +1,15 @@
 //! Walks the tree across shares: a link to a share stands for that share's root.
 
-use super::{RemoteError, Tree, child, is_moved, pipeline};
+use super::{RemoteError, Tree, child, is_moved, names, path_of, pipeline};
+use anyhow::ensure;
 use futures_util::{Stream, StreamExt, stream};
 use proto::Name;
-use proto::message::Attr;
+use proto::message::{Attr, FileKind};
 use std::ffi::{OsStr, OsString};
 
 pub(super) const OPENS_IN_FLIGHT: usize = 64;
+/// The most symlinks in one path, as in Linux.
+pub const MAX_LINKS: usize = 40;
 
 pub struct Entry {
     /// The namespace that holds the inode.
@@ -40,5 +43,43 @@ impl Entry {
         let mut entries = self.tree.entries(self.attr.ino).await?;
         entries.retain(|name, _| !is_moved(name.as_bytes()));
         pipeline(entries.into_iter().map(open)).await
+    }
+
+    pub fn is_dir(&self) -> bool {
+        self.attr.kind == FileKind::Dir
+    }
+
+    /// The entry that a symlink leads to, with its real path.
+    ///
+    /// A link in a share must stay in it, or a member could make another user copy private files.
+    pub async fn follow(self) -> anyhow::Result<Entry> {
+        if self.attr.kind != FileKind::Symlink {
+            return Ok(self);
+        }
+        let (mut at, mut floor, mut links) = (names(&self.path)?, 0, 0);
+        let mut rest = Vec::from_iter(at.pop().map(|name| name.as_bytes().to_vec()));
+        while let Some(part) = rest.pop() {
+            match &part[..] {
+                b"" | b"." => continue,
+                b".." => {
+                    ensure!(at.len() > floor, "it leads out of its home or share");
+                    at.pop();
+                    continue;
+                }
+                name => at.push(Name::new(name)?),
+            }
+            let link = match self.tree.open(&path_of(&at)).await {
+                Ok(entry) if entry.attr.kind == FileKind::Symlink => entry,
+                Ok(_) | Err(RemoteError::OutsideShares { .. }) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            let target = link.tree.readlink(link.attr.ino).await?;
+            (floor, links) = (floor.max(link.tree.entrance().1), links + 1);
+            ensure!(links <= MAX_LINKS, "too many levels of symlinks");
+            ensure!(!target.starts_with(b"/"), "an absolute target has a meaning only in a mount");
+            at.pop();
+            rest.extend(target.rsplit(|byte| *byte == b'/').map(<[u8]>::to_vec));
+        }
+        Ok(self.tree.open(&path_of(&at)).await?)
     }
 }

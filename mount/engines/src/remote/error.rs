@@ -36,6 +36,20 @@ pub enum RemoteError {
     Connect(#[from] ConnectError),
 }
 
+/// An error with a remedy. Callers that classify errors look at the inner one.
+#[derive(Debug, thiserror::Error)]
+#[error("{error:#}; {advice}")]
+pub struct Advised {
+    pub error: anyhow::Error,
+    advice: String,
+}
+
+impl Advised {
+    pub fn wrap(error: impl Into<anyhow::Error>, advice: impl Into<String>) -> anyhow::Error {
+        Advised { error: error.into(), advice: advice.into() }.into()
+    }
+}
+
 impl RemoteError {
     /// Returns a function that adds `path` to a call's error.
     pub fn call<E: Into<SessionError>>(path: &OsStr) -> impl Fn(E) -> RemoteError {

@@ -1,7 +1,7 @@
 //! Expands shell patterns in remote paths. A name that exists is never a pattern.
 
 use super::place::Place;
-use super::{RemoteError, Tree, Visited, child, is_generated, is_moved, join, means_directory, names, walk};
+use super::{RemoteError, Tree, Visited, child, is_generated, is_moved, join, means_directory, names, path_of, walk};
 use globset::{Glob, GlobMatcher};
 use indicatif::ProgressBar;
 use proto::Name;
@@ -24,7 +24,7 @@ impl Pattern {
     pub fn base_dir(path: &OsStr) -> Option<OsString> {
         let names = names(path).ok()?;
         let depth = names.iter().position(|name| Pattern::parse(name.as_bytes()).is_some())?;
-        Some(names[..depth].iter().fold("/".into(), |dir: OsString, name| child(&dir, name)))
+        Some(path_of(&names[..depth]))
     }
 
     /// As in a shell, only a dot matches a leading dot.

@@ -48,6 +48,11 @@ pub fn child(dir: &OsStr, name: &Name) -> OsString {
     join(dir, OsStr::from_bytes(name.as_bytes()))
 }
 
+/// The absolute path with these names.
+pub fn path_of(names: &[Name]) -> OsString {
+    names.iter().fold("/".into(), |dir: OsString, name| child(&dir, name))
+}
+
 /// Whether the path ends in a slash, and so must name a directory.
 pub fn means_directory(path: &OsStr) -> bool {
     path.as_bytes().ends_with(b"/")

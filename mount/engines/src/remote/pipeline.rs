@@ -1,7 +1,7 @@
 //! Runs many requests at once, so that a round trip is not paid per file.
 
 use super::RemoteError;
-use super::session::SessionError;
+use super::session::{Cause, SessionError};
 use futures_util::{StreamExt, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -27,10 +27,18 @@ pub async fn pipeline<T>(jobs: impl IntoIterator<Item: Future<Output = anyhow::R
     while let Some(result) = running.next().await {
         match result {
             Ok(result) => results.push(result),
-            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Failed { .. })) => return Err(error),
-            Err(error) if matches!(error.downcast_ref(), Some(SessionError::Failed(_))) => return Err(error),
+            Err(error) if is_connection_failure(&error) => return Err(error),
             Err(error) => failure = failure.or(Some(error)),
         }
     }
     failure.map_or(Ok(results), Err)
+}
+
+/// Whether requests for other paths would fail too. Damaged content concerns only its file.
+pub fn is_connection_failure(error: &anyhow::Error) -> bool {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(RemoteError::Failed { why: SessionError::Failed(failure), .. }), _)
+        | (_, Some(SessionError::Failed(failure))) => !matches!(failure.cause, Cause::Unreadable),
+        _ => false,
+    }
 }

@@ -99,7 +99,8 @@ impl Relay {
         };
         let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await;
         let has_timed_out = reply.is_err() || self.has_timed_out.load(Ordering::SeqCst);
-        reply.ok().flatten().unwrap_or_else(|| Err(SessionError::failed(if has_timed_out { TIMED_OUT } else { ENDED })))
+        let reason = if has_timed_out { TIMED_OUT } else { ENDED };
+        reply.ok().flatten().unwrap_or_else(|| Err(SessionError::caused(super::session::Cause::Transient, reason)))
     }
 }
 

@@ -71,7 +71,7 @@ impl SessionError {
         SessionError::caused(Cause::Other, error)
     }
 
-    fn caused(cause: Cause, error: impl std::fmt::Display) -> SessionError {
+    pub(super) fn caused(cause: Cause, error: impl std::fmt::Display) -> SessionError {
         SessionError::Failed(Failure { message: format!("{error:#}"), cause })
     }
 

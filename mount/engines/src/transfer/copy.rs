@@ -3,116 +3,153 @@
 //! A copy that would overwrite one of its own sources is refused before any file changes.
 
 use super::attributes::remote_mode;
+use super::run::{Run, Source};
+use super::target::{Sources, is_inside};
 use super::upload::{Inherit, Overwrite, Target, Uploader};
-use super::{Uploaders, published};
+use super::{Action, Options, Uploaders, published};
 use crate::remote::place::unfollowed_warning;
 use crate::remote::{
-    Entry, Remote, RemoteError, Tree, Visited, child, is_generated, means_directory, names, no_directory, pipeline,
-    umask, walk,
+    Entry, Remote, RemoteError, Tree, Visited, means_directory, names, no_directory, path_of, pipeline, umask, walk,
 };
 use crate::report::{Reporter, Work};
 use anyhow::{Result, bail, ensure};
-use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
-use kfs_sys::text::{printable, shown};
+use kfs_sys::text::shown;
 use proto::message::{AttrChange, FileKind};
-use proto::{Ino, Name};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::{Ino, Name, Time};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-
-#[derive(Clone, Copy, Default)]
-pub struct CopyOptions {
-    pub recursive: bool,
-    /// Keep modification times.
-    pub preserve: bool,
-    /// Skip files that exist at the target.
-    pub no_clobber: bool,
-    /// The target names the copy, even if it is a directory.
-    pub no_target_directory: bool,
-    /// The sources are versions from before their folder was shared, which members must not get by accident.
-    pub is_before_sharing: bool,
-}
+use std::path::Path;
 
 pub struct Copier<'a> {
-    pub home: &'a Remote,
-    pub uploaders: &'a Uploaders,
-    pub options: CopyOptions,
-    pub reporter: &'a dyn Reporter,
+    home: &'a Remote,
+    uploaders: &'a Uploaders,
+    run: Run<'a>,
+    /// The sources are versions from before their folder was shared, which members must not get by accident.
+    pub is_before_sharing: bool,
+    /// Items whose targets `--delete` has to remove first.
+    displaced: RefCell<Vec<Item>>,
 }
 
 struct Item {
-    source: Entry,
+    source: Source,
     /// The names from the user's root.
     target: Vec<Name>,
     existing: Option<Entry>,
 }
 
-/// The directories that receive entries, by their names from the user's root.
-type TargetDirs = BTreeMap<Vec<Name>, (Uploader, Ino)>;
+/// The directories that receive entries, by their names from the user's root. A copied one has its source's mtime.
+type TargetDirs = BTreeMap<Vec<Name>, (Uploader, Ino, Option<Time>)>;
 
-impl Copier<'_> {
+impl<'a> Copier<'a> {
+    pub fn new(home: &'a Remote, uploaders: &'a Uploaders, options: Options<'a>, reporter: &'a dyn Reporter) -> Self {
+        let run = Run::new(options, reporter);
+        Copier { home, uploaders, run, is_before_sharing: false, displaced: RefCell::default() }
+    }
+
     /// Copies `sources` from a live or past tree.
     pub async fn run(&self, from: &Tree, sources: &[OsString], to: &OsStr) -> Result<()> {
-        let (parent, tops) = self.choose_targets(from.open_all(sources).try_collect().await?, to).await?;
-        let mut items = Vec::new();
-        let add = |item: Item| {
-            items.push(item);
-            Ok(())
-        };
-        walk(tops, &self.reporter.progress(Work::Entries("listing")), |item| self.visit(item), add).await?;
-        self.check(&parent, &items)?;
-        let (mut subdirs, files): (Vec<&Item>, Vec<&Item>) = items.iter().partition(|item| is_dir(&item.source));
-        let existing = subdirs.iter().filter_map(|item| item.existing.as_ref()).chain([&parent]);
-        let sweep = async |dir: &Entry| Ok(self.uploader(dir).temporaries.sweep(dir.attr.ino, 0, &[]).await);
-        pipeline(existing.map(&sweep)).await?;
-
-        let mut dirs = TargetDirs::from([(names(&parent.path)?, (self.uploader(&parent), parent.attr.ino))]);
-        subdirs.sort_by_key(|item| item.target.len());
-        for level in subdirs.chunk_by(|a, b| a.target.len() == b.target.len()) {
-            let created = pipeline(level.iter().map(|item| self.create_dir(item, &dirs))).await?;
-            dirs.extend(created);
+        let (run, options, mut dirs) = (&self.run, self.run.options, TargetDirs::new());
+        let opened = run.open(from, sources).await?;
+        let Some(first) = opened.first() else { return run.failures.finish() };
+        let kind = Sources::of(sources.len(), first.entry.is_dir());
+        let (parent, tops) = self.choose_targets(opened, kind, to).await?;
+        self.copy(&parent, tops, &mut dirs).await?;
+        run.complete(&sources[0]).await?;
+        for item in self.displaced.take() {
+            let path = path_of(&item.target);
+            if options.dry_run {
+                options.report(Action::Replace, path, item.source.entry.is_dir());
+                continue;
+            }
+            let parent = self.home.open(&path_of(&item.target[..item.target.len() - 1])).await?;
+            self.copy(&parent, vec![Item { existing: self.find(&path).await?, ..item }], &mut dirs).await?;
         }
-        let bytes = files.iter().map(|item| item.source.attr.allocated).sum();
-        let bar = self.reporter.progress(Work::Transfer { files: files.len(), bytes });
-        pipeline(files.iter().map(|item| self.copy_file(item, &dirs, &bar))).await?;
-        let set_mtime = async |item: &Item| {
-            let (uploader, ino) = &dirs[&item.target[..]];
-            let change = AttrChange { mtime: Some(item.source.attr.mtime), ..AttrChange::default() };
-            Ok(uploader.set_attributes(*ino, change).await.map_err(RemoteError::call(&path_of(&item.target)))?)
+        let set_mtime = async |(target, (uploader, ino, mtime)): (&Vec<Name>, &(Uploader, Ino, Option<Time>))| {
+            let change = AttrChange { mtime: *mtime, ..AttrChange::default() };
+            Ok(uploader.set_attributes(*ino, change).await.map_err(RemoteError::call(&path_of(target)))?)
         };
-        pipeline(subdirs.iter().copied().filter(|_| self.options.preserve).map(&set_mtime)).await?;
+        run.each(dirs.iter().filter(|(_, (.., mtime))| options.preserve && mtime.is_some()), set_mtime).await?;
         for client in self.uploaders.clients() {
             client.sync(&client.patience()).await.map_err(RemoteError::call(to))?;
         }
-        Ok(())
+        run.failures.finish()
+    }
+
+    /// Copies `tops` into `parent`, and adds the directories to `dirs`.
+    async fn copy(&self, parent: &Entry, tops: Vec<Item>, dirs: &mut TargetDirs) -> Result<()> {
+        let (run, mut items) = (&self.run, BTreeMap::<Vec<Name>, Item>::new());
+        let visit = |item: Item| async move {
+            anyhow::Ok(run.failures.check(self.visit(item).await)?.unwrap_or(Visited::leaf(None)))
+        };
+        let add = |item: Item| {
+            // Directories merge.
+            let earlier =
+                items.get(&item.target).filter(|it| !(it.source.entry.is_dir() && item.source.entry.is_dir()));
+            earlier.iter().for_each(|earlier| run.clash(&earlier.source.path, &item.source.path));
+            items.insert(item.target.clone(), item);
+            Ok(())
+        };
+        walk(tops, &run.reporter.progress(Work::Entries("listing")), visit, add).await?;
+        let items = Vec::from_iter(items.into_values());
+        self.check(parent, &items)?;
+        if run.options.dry_run {
+            items.iter().for_each(|item| item.report(run.options));
+            return Ok(());
+        }
+        let (mut subdirs, files): (Vec<&Item>, Vec<&Item>) = items.iter().partition(|item| item.source.entry.is_dir());
+        let existing = subdirs.iter().filter_map(|item| item.existing.as_ref()).chain([parent]);
+        let sweep = async |dir: &Entry| Ok(self.uploader(dir).temporaries.sweep(dir.attr.ino, 0, &[]).await);
+        pipeline(existing.map(&sweep)).await?;
+
+        dirs.entry(names(&parent.path)?).or_insert((self.uploader(parent), parent.attr.ino, None));
+        subdirs.sort_by_key(|item| item.target.len());
+        for level in subdirs.chunk_by(|a, b| a.target.len() == b.target.len()) {
+            let created = run.each(level, async |item| self.create_dir(item, dirs).await).await?;
+            dirs.extend(created.into_iter().flatten());
+        }
+        let bytes = files.iter().map(|item| item.source.entry.attr.allocated).sum();
+        let bar = run.reporter.progress(Work::Transfer { files: files.len(), bytes });
+        run.each(files, async |item| self.copy_file(item, dirs, &bar).await).await.map(drop)
     }
 
     /// Returns the innermost existing directory that receives the copies, and an item for each source.
-    async fn choose_targets(&self, sources: Vec<Entry>, to: &OsStr) -> Result<(Entry, Vec<Item>)> {
-        if let Some(dir) = sources.iter().find(|source| is_dir(source) && !self.options.recursive) {
-            bail!("{} is a directory; -r copies directories", shown(&dir.path));
-        }
-        let (kind, to_names) = (self.home.kind_at(to).await?, names(to)?);
-        let is_one_dir = matches!(&sources[..], [source] if is_dir(source));
-        let must_be_dir = sources.len() > 1 || means_directory(to) && !is_one_dir;
-        let into_dir = !self.options.no_target_directory && (must_be_dir || kind == Some(FileKind::Dir));
-        ensure!(into_dir || !must_be_dir, "-T takes one source and the name of its copy");
-        let dir = match into_dir || kind == Some(FileKind::Dir) {
+    async fn choose_targets(&self, sources: Vec<Source>, kind: Sources, to: &OsStr) -> Result<(Entry, Vec<Item>)> {
+        let (options, to_names) = (self.run.options, names(to)?);
+        let is_dir = self.home.kind_at(to).await?.map(|kind| kind == FileKind::Dir);
+        let inside = is_inside(to, is_dir, kind, options)?;
+        let mut dir = match inside || is_dir == Some(true) {
             true => to.to_owned(),
             false => path_of(&to_names[..to_names.len().saturating_sub(1)]),
         };
-        if kind.is_none() && means_directory(to) {
-            self.home.mkdir(&dir, true, 0o777 & !umask()).await?;
+        if is_dir.is_none() && (inside || means_directory(to)) {
+            if !options.dry_run {
+                self.home.mkdir(&dir, true, 0o777 & !umask()).await?;
+            }
+            if inside {
+                options.report(Action::Create, to, true);
+            }
+            while options.dry_run && self.find(&dir).await?.is_none() {
+                dir = Path::new(&dir).parent().map_or("/".into(), Into::into);
+            }
         }
-        let parent = self.find(&dir).await?.filter(is_dir).ok_or_else(|| no_directory(&dir))?;
-        let pair = async |source: Entry| {
+        let parent = self.find(&dir).await?.filter(Entry::is_dir).ok_or_else(|| no_directory(&dir))?;
+        let mut tops = Vec::new();
+        for source in sources {
             // As in `cp`, the content of `DIR/.` goes into the target.
-            let keeps_name = into_dir && !source.path.as_encoded_bytes().ends_with(b"/.");
+            let keeps_name = inside && !source.path.as_os_str().as_encoded_bytes().ends_with(b"/.");
             let mut target = to_names.clone();
-            target.extend(names(&source.path)?.pop().filter(|_| keeps_name));
-            Ok(Item { existing: self.find(&path_of(&target)).await?, source, target })
+            target.extend(names(source.path.as_os_str())?.pop().filter(|_| keeps_name));
+            self.run.mirror.keep(|| path_of(&target).into());
+            tops.push((source, target));
+        }
+        let pair = async |(index, (source, target)): (usize, (Source, Vec<Name>))| {
+            Ok((index, Item { existing: self.find(&path_of(&target)).await?, source, target }))
         };
-        Ok((parent, pipeline(sources.into_iter().map(&pair)).await?))
+        // The order decides between sources with one target.
+        let tops = BTreeMap::from_iter(self.run.each(tops.into_iter().enumerate(), pair).await?);
+        Ok((parent, tops.into_values().collect()))
     }
 
     async fn find(&self, path: &OsStr) -> Result<Option<Entry>, RemoteError> {
@@ -124,31 +161,34 @@ impl Copier<'_> {
 
     /// Checks an item, and lists it if it is a directory. A skipped item has no output.
     async fn visit(&self, item: Item) -> Result<Visited<Item, Item>> {
-        let Item { source, target, existing } = &item;
-        let name = shown(&source.path);
-        match source.attr.kind {
-            FileKind::Symlink if !self.options.recursive => bail!(
-                "{name} is a symlink to {}; copy its target, or the link itself with -r",
-                printable(&source.tree.readlink(source.attr.ino).await?)
-            ),
-            FileKind::File | FileKind::Dir | FileKind::Symlink => {}
-            _ => {
-                ensure!(self.options.recursive, "{name} is not a file");
-                self.reporter.notice(format!("skipped {name}: not a file, directory or symlink"));
-                return Ok(Visited::leaf(None));
-            }
+        let (Item { source, target, existing }, run) = (&item, &self.run);
+        let (path, is_dir) = (path_of(target), source.entry.is_dir());
+        if !source.entry.tree.is_past() {
+            run.mirror.keep_source(source.entry.attr.ino);
         }
         let mut present = match existing {
-            Some(old) if is_dir(old) && is_dir(source) => BTreeMap::from_iter(old.children().await?),
-            Some(_) if self.options.no_clobber => return Ok(Visited::leaf(None)),
-            Some(old) if is_dir(old) || is_dir(source) => {
-                bail!("cannot replace {} with {name}: only one of them is a directory", shown(&old.path))
+            Some(old) if old.is_dir() && is_dir => {
+                run.mirror.add_dir(&source.scope, &source.path, path.as_ref(), Some((&old.tree, old.attr.ino)));
+                BTreeMap::from_iter(old.children().await?)
+            }
+            Some(_) if run.options.no_clobber => {
+                run.options.skip(0, &ProgressBar::hidden());
+                return Ok(Visited::leaf(None));
+            }
+            Some(old) if old.is_dir() || is_dir => {
+                ensure!(
+                    run.displace(source, path.as_ref()).await?,
+                    "cannot replace {} with {}: only one of them is a directory",
+                    shown(&old.path),
+                    shown(&source.path)
+                );
+                self.displaced.borrow_mut().push(item);
+                return Ok(Visited::leaf(None));
             }
             _ => BTreeMap::new(),
         };
-        let mut entries = if is_dir(source) { source.children().await? } else { Vec::new() };
-        entries.retain(|(name, entry)| is_dir(entry) || !is_generated(name.as_bytes()));
-        let pair = |(name, source): (Name, Entry)| Item {
+        let entries = if is_dir { run.children(source, path.as_ref()).await? } else { Vec::new() };
+        let pair = |(name, source): (Name, Source)| Item {
             source,
             existing: present.remove(&name),
             target: [&target[..], &[name]].concat(),
@@ -158,16 +198,13 @@ impl Copier<'_> {
     }
 
     fn check(&self, parent: &Entry, items: &[Item]) -> Result<()> {
-        let mut targets = BTreeSet::new();
-        if let Some(item) = items.iter().find(|item| !targets.insert(&item.target)) {
-            bail!("several sources would become {}; copy them separately", shown(path_of(&item.target)));
-        }
         // Compare inodes, because several paths lead into a share.
-        let live = items.iter().map(|item| &item.source).filter(|source| !source.tree.is_past());
+        let entries = items.iter().map(|item| &item.source.entry);
+        let live = entries.clone().filter(|source| !source.tree.is_past());
         let sources = BTreeMap::from_iter(live.map(|source| (source.attr.ino, &source.path)));
         // An old version of a parent can hold a folder that is a share now.
-        let may_be_private = self.options.is_before_sharing
-            || !is_shared(parent) && items.iter().any(|item| item.source.tree.is_past() && !is_shared(&item.source));
+        let may_be_private = self.is_before_sharing
+            || !is_shared(parent) && entries.clone().any(|source| source.tree.is_past() && !is_shared(source));
         for target in [parent].into_iter().chain(items.iter().filter_map(|item| item.existing.as_ref())) {
             if let Some(source) = sources.get(&target.attr.ino) {
                 bail!(
@@ -184,36 +221,42 @@ impl Copier<'_> {
         Ok(())
     }
 
-    async fn create_dir(&self, item: &Item, dirs: &TargetDirs) -> Result<(Vec<Name>, (Uploader, Ino))> {
-        if let Some(dir) = &item.existing {
-            return Ok((item.target.clone(), (self.uploader(dir), dir.attr.ino)));
-        }
-        let (uploader, place) = item.place(dirs);
-        let created = uploader.create(place, FileKind::Dir, remote_mode(&item.source.attr), None).await;
-        let ino = created.map_err(RemoteError::call(&path_of(&item.target)))?.ino;
-        Ok((item.target.clone(), (uploader.clone(), ino)))
+    async fn create_dir(&self, item: &Item, dirs: &TargetDirs) -> Result<TargetDirs> {
+        let attr = &item.source.entry.attr;
+        let (uploader, ino) = match &item.existing {
+            Some(dir) => (self.uploader(dir), dir.attr.ino),
+            None => {
+                let Some((uploader, place)) = item.place(dirs) else { return Ok(TargetDirs::new()) };
+                let created = uploader.create(place, FileKind::Dir, remote_mode(attr), None).await;
+                (uploader.clone(), created.map_err(RemoteError::call(&path_of(&item.target)))?.ino)
+            }
+        };
+        item.report(self.run.options);
+        Ok(TargetDirs::from([(item.target.clone(), (uploader, ino, Some(attr.mtime)))]))
     }
 
     async fn copy_file(&self, item: &Item, dirs: &TargetDirs, bar: &ProgressBar) -> Result<()> {
-        let (source, (uploader, (dir, name))) = (&item.source, item.place(dirs));
+        let (source, options) = (&item.source.entry, self.run.options);
+        let Some((uploader, (dir, name))) = item.place(dirs) else { return Ok(()) };
         let target = Target {
             dir,
             name,
             mode: remote_mode(&source.attr),
-            mtime: self.options.preserve.then_some(source.attr.mtime),
-            overwrite: if self.options.no_clobber { Overwrite::Never } else { Overwrite::Always },
+            mtime: options.preserve.then_some(source.attr.mtime),
+            overwrite: if options.no_clobber { Overwrite::Never } else { Overwrite::Always },
             inherit: if item.existing.is_some() { Inherit::All } else { Inherit::Nothing },
         };
         let copied = if source.attr.kind == FileKind::Symlink {
             let link = source.tree.readlink(source.attr.ino).await?;
             if let Some(warning) = unfollowed_warning(&link).filter(|_| source.tree.is_past()) {
-                self.reporter.notice(warning);
+                self.run.reporter.notice(warning);
             }
             uploader.symlink(&target, &link).await
         } else {
             uploader.copy(source, &target, bar).await
         };
-        published(&path_of(&item.target), copied).map(drop)
+        published(&path_of(&item.target), copied)?.iter().for_each(|_| item.report(options));
+        Ok(())
     }
 
     fn uploader(&self, dir: &Entry) -> Uploader {
@@ -222,21 +265,21 @@ impl Copier<'_> {
 }
 
 impl Item {
-    fn place<'d>(&self, dirs: &'d TargetDirs) -> (&'d Uploader, (Ino, Name)) {
-        let (name, parent) = self.target.split_last().expect("the root is never created or replaced");
-        let (uploader, dir) = &dirs[parent];
-        (uploader, (*dir, name.clone()))
+    /// `None` if its directory could not be created.
+    fn place<'d>(&self, dirs: &'d TargetDirs) -> Option<(&'d Uploader, (Ino, Name))> {
+        let (name, parent) = self.target.split_last()?;
+        dirs.get(parent).map(|(uploader, dir, _)| (uploader, (*dir, name.clone())))
     }
-}
 
-fn is_dir(entry: &Entry) -> bool {
-    entry.attr.kind == FileKind::Dir
+    fn report(&self, options: Options<'_>) {
+        match (self.source.entry.is_dir(), self.existing.is_some()) {
+            (true, true) => {}
+            (true, false) => options.report(Action::Create, path_of(&self.target), true),
+            (false, exists) => options.count(path_of(&self.target), exists, self.source.entry.attr.size),
+        }
+    }
 }
 
 fn is_shared(entry: &Entry) -> bool {
     entry.attr.ino.namespace().is_share()
-}
-
-fn path_of(names: &[Name]) -> OsString {
-    names.iter().fold("/".into(), |dir: OsString, name| child(&dir, name))
 }

@@ -126,8 +126,19 @@ impl Download<'_> {
     }
 
     /// Downloads the extents for which `skip` is false, and passes them to `data` in order. Holes go to `hole`.
-    pub(super) async fn read(
+    async fn read(
         &self,
+        skip: impl FnMut(&StoredExtent) -> Result<bool>,
+        data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
+        hole: impl FnMut(Range<u64>) -> Result<()>,
+    ) -> Result<Attr> {
+        self.read_range(0..u64::MAX, skip, data, hole).await
+    }
+
+    /// [`Download::read`] for the extents that overlap `wanted`.
+    pub(super) async fn read_range(
+        &self,
+        wanted: Range<u64>,
         mut skip: impl FnMut(&StoredExtent) -> Result<bool>,
         mut data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
         mut hole: impl FnMut(Range<u64>) -> Result<()>,
@@ -137,13 +148,15 @@ impl Download<'_> {
             progress.inc(range.end.saturating_sub(range.start));
             if range.is_empty() { Ok(()) } else { hole(range) }
         };
-        let (mut end, mut window) = (0, FIRST_WINDOW);
+        let (mut end, mut window) = (wanted.start, FIRST_WINDOW);
         let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
         loop {
-            let page = tree.extents(path, ino, end).await?;
+            let mut page = tree.extents(path, ino, end).await?;
+            page.extents.retain(|extent| extent.offset < wanted.end);
+            page.next = page.next.filter(|next| *next < wanted.end);
             if *first_version.get_or_insert(page.attr.version) != page.attr.version && page.next.is_none() {
                 // The file has changed. Accept that if the extents read so far are the same, as after an append.
-                ensure!(self.digest_below(end).await? == earlier.finalize(), Overwritten(shown(path)));
+                ensure!(self.digest(wanted.start..end).await? == earlier.finalize(), Overwritten(shown(path)));
             }
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
             let mut reader = PageReader::new(&tree.session, &page);
@@ -188,16 +201,26 @@ impl Download<'_> {
         }
     }
 
-    async fn digest_below(&self, end: u64) -> Result<blake3::Hash> {
+    async fn digest(&self, range: Range<u64>) -> Result<blake3::Hash> {
         let mut digest = blake3::Hasher::new();
-        list_ids(self.tree, self.path, self.ino, end, |id| _ = digest.update(&id[..])).await?;
+        list_range(self.tree, self.path, self.ino, range, |id| _ = digest.update(&id[..])).await?;
         Ok(digest.finalize())
     }
 }
 
 /// Visits the extents that start below `end`, in order.
-pub async fn list_ids(tree: &Tree, path: &OsStr, ino: Ino, end: u64, mut visit: impl FnMut(ExtentId)) -> Result<()> {
-    let mut next = Some(0);
+pub async fn list_ids(tree: &Tree, path: &OsStr, ino: Ino, end: u64, visit: impl FnMut(ExtentId)) -> Result<()> {
+    list_range(tree, path, ino, 0..end, visit).await
+}
+
+async fn list_range(
+    tree: &Tree,
+    path: &OsStr,
+    ino: Ino,
+    range: Range<u64>,
+    mut visit: impl FnMut(ExtentId),
+) -> Result<()> {
+    let (mut next, end) = (Some(range.start), range.end);
     while let Some(from) = next.filter(|from| *from < end) {
         let page = tree.extents(path, ino, from).await?;
         page.extents.iter().filter(|extent| extent.offset < end).map(extent_id).for_each(&mut visit);

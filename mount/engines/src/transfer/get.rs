@@ -3,28 +3,30 @@
 use super::attributes::{inherit, remote_mode};
 use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten, only_mtime};
-use super::flow::{Flow, Rate};
+use super::flow::Flow;
 use super::partial::{Partial, remove_expired};
+use super::run::{Run, Scope, Source};
+use super::stream::{Stream, followed, write_entry};
+use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
-use super::{Options, ResumeKey, dir_of, is_large, own_files, same_target};
+use super::{Action, Options, ResumeKey, TargetMode, dir_of, is_large, with_path};
 use crate::remote::place::{may_link_to_share, unfollowed_warning};
-use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, means_directory, pipeline, walk};
+use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, means_directory, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
-use kfs_sys::text::{printable, shown};
+use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, StoredExtent};
 use proto::print::PrintError;
 use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use tokio::time::Instant;
@@ -36,18 +38,22 @@ const MAX_ATTEMPTS: u32 = 3;
 const SIGNED_BYTES: u64 = 64 << 20;
 
 struct Get<'a> {
+    run: &'a Run<'a>,
     options: Options<'a>,
-    reporter: &'a dyn Reporter,
     flow: Flow,
-    /// By target, so that the last of several sources with one name wins.
-    files: BTreeMap<PathBuf, Box<Entry>>,
+    /// By target. The last of several sources with one name wins.
+    files: BTreeMap<PathBuf, Box<Source>>,
     dirs: Vec<Item>,
-    /// The first directory that could not be created. The rest of its tree is still downloaded.
-    failure: OnceCell<anyhow::Error>,
+    /// Items whose targets `--delete` has to remove first.
+    displaced: RefCell<Vec<Item>>,
 }
 
-/// A local target and its source.
-type Item = (PathBuf, Box<Entry>);
+struct Item {
+    source: Box<Source>,
+    target: PathBuf,
+    /// Nothing was at the target before the command.
+    is_new: bool,
+}
 
 pub async fn get(
     remote: &Tree,
@@ -56,191 +62,168 @@ pub async fn get(
     options: Options<'_>,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let unfinished = match sources {
-        [source] if options.recursive => {
-            Unfinished::of(&format!("get {} {}", remote.root.0, remote.is_past()), to, source)
-        }
-        _ => Unfinished::default(),
-    };
+    let mut run = Run::new(options, reporter);
+    if let Some(stream) = Stream::at(to, libc::STDOUT_FILENO).filter(|_| options.target != TargetMode::Inside) {
+        return Box::pin(get_into_stream(&run, remote, sources, to, stream)).await;
+    }
+    let opened = run.open(remote, sources).await?;
+    let Some(first) = opened.first() else { return run.failures.finish() };
+    let kind = Sources::of(sources.len(), first.entry.is_dir());
+    let unfinished =
+        Unfinished::of(&format!("get {} {}", remote.root.0, remote.is_past()), to, &sources[0], kind, options);
     let is_empty = async { Ok(fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_none())) };
-    let resumes = match identity(to) {
-        Some(identity) => unfinished.resumes(&identity, is_empty, to.as_os_str(), reporter).await?,
-        None => false,
-    };
-    let options = Options { update: options.update || resumes, ..options };
-    let is_exact = resumes || options.no_target_directory;
-    ensure!(
-        to.is_dir() || means_directory(to.as_os_str()) || sources.len() == 1,
-        "{}: no such directory; to create it for several files, end it with /",
-        shown(to)
-    );
-    let mut get = Get::new(options, reporter);
-    let listed = async {
-        let mut into_dir = to.is_dir() && !is_exact;
-        let mut opened = Vec::new();
-        let result = remote.open_all(sources).map_ok(|entry| opened.push(entry)).try_collect::<()>().await;
-        for entry in opened {
-            let (source, is_dir) = (&entry.path, entry.attr.kind == FileKind::Dir);
-            if options.excludes_source(source.as_ref(), is_dir, sources.len(), reporter) {
-                continue;
-            }
-            if is_dir && sources.len() == 1 {
-                if options.recursive && to.symlink_metadata().is_err() {
-                    unfinished.begin(options, reporter);
-                    create_dir(to, &entry.attr).inspect_err(|_| unfinished.end())?;
-                    unfinished.identify(&identity(to).unwrap_or_default(), reporter);
-                }
-            } else if !into_dir && !is_exact && means_directory(to.as_os_str()) {
-                fs::create_dir_all(to).with_context(|| format!("cannot create {}", shown(to)))?;
-                into_dir = true;
-            }
-            let name = Path::new(source).file_name().filter(|_| into_dir);
-            let target = name.map_or_else(|| to.to_owned(), |name| to.join(name));
-            // Only symlinks that the user names are followed: one from an earlier download could lead anywhere.
-            let is_followed = name.is_none() && (to.is_dir() || !options.recursive);
-            let target = if is_followed { followed(&target) } else { target };
-            if !options.recursive && !options.no_clobber && target.is_symlink() && !is_followed {
-                reporter.notice(format!(
-                    "not following the symlink {}; to write through it, name it as the target",
-                    shown(&target)
-                ));
-            }
-            get.add_tree(target, entry).await?;
+    if let Some(identity) = identity(to)
+        && unfinished.resumes(&identity, is_empty, to.as_os_str(), reporter).await?
+    {
+        run.options = Options { update: true, target: TargetMode::Exact, ..options };
+    }
+    let mut inside = is_inside(to.as_os_str(), to.metadata().ok().map(|meta| meta.is_dir()), kind, run.options)?;
+    let mut is_new = false;
+    if inside && !to.is_dir() {
+        if !options.dry_run {
+            fs::create_dir_all(to).with_context(|| uncreatable(to))?;
         }
-        anyhow::Ok(result?)
-    };
-    // The sources before a bad one are still downloaded.
-    let listed = listed.await.and(get.failure.take().map_or(Ok(()), Err));
-    listed.and(get.finish().await).inspect(|()| unfinished.end())
+        options.report(Action::Create, to, true);
+    } else if kind == Sources::Dir && to.symlink_metadata().is_err() && !options.dry_run {
+        unfinished.begin(options, reporter);
+        is_new =
+            create_top(to, &first.entry.attr).inspect_err(|_| unfinished.end()).with_context(|| uncreatable(to))?;
+        if is_new {
+            unfinished.identify(&identity(to).unwrap_or_default(), reporter);
+        } else {
+            // Another job was first, so this one acts as if it had started later.
+            unfinished.end();
+            inside = options.target == TargetMode::Auto;
+        }
+    }
+    // Only a symlink that the user names is followed: one from an earlier download could lead anywhere.
+    let to = &if to.is_dir() || !options.recursive { followed(to) } else { to.to_owned() };
+    let mut get = Get::new(&run);
+    for mut source in opened {
+        let target = source.path.file_name().filter(|_| inside).map_or_else(|| to.clone(), |name| to.join(name));
+        if !options.recursive && !options.no_clobber && target.is_symlink() {
+            let link = shown(&target);
+            reporter.notice(format!("not following the symlink {link}; to write through it, name it as the target"));
+        }
+        source.scope = Scope::new(&source.path, source.entry.is_dir().then_some(target.as_path()), options);
+        run.mirror.keep(|| target.clone());
+        get.add_tree(Item { source: Box::new(source), target, is_new }).await?;
+    }
+    get.download_all().await?;
+    run.complete(&sources[0]).await?;
+    for item in get.displaced.take() {
+        match options.dry_run {
+            true => options.report(Action::Replace, &item.target, item.source.entry.is_dir()),
+            false => get.add_tree(item).await?,
+        }
+    }
+    get.download_all().await?;
+    for Item { source, target, .. } in &get.dirs {
+        run.failures.check(get.keep_mtime(target, &source.entry.attr).with_context(|| unwritable(target)))?;
+    }
+    run.failures.finish()?;
+    if !options.dry_run {
+        unfinished.end();
+    }
+    Ok(())
 }
 
-/// Downloads one file, into a directory if that is named.
+/// Downloads one file, into a directory if that is named. `name` is no pattern.
 pub async fn get_one(remote: &Tree, name: &OsStr, file: &Path, reporter: &dyn Reporter) -> Result<()> {
-    let entry = open_file(remote, name).await?;
-    let name = Path::new(name).file_name().filter(|_| file.is_dir());
-    let mut get = Get::new(Options::default(), reporter);
-    get.files.insert(name.map_or_else(|| file.to_owned(), |name| file.join(name)), Box::new(entry));
-    get.finish().await
+    ensure!(remote.open(name).await?.attr.kind == FileKind::File, "{} is not a file", shown(name));
+    // Here, `-` is a name.
+    let file = if file == Path::new(super::STANDARD) { Path::new("./-") } else { file };
+    get(remote, &[name.to_owned()], file, Options::default(), reporter).await
 }
 
-/// The target of a symlink, which `cp` would write too.
-pub fn followed(file: &Path) -> PathBuf {
-    file.canonicalize().unwrap_or_else(|_| file.to_owned())
-}
-
-async fn open_file(tree: &Tree, source: &OsStr) -> Result<Entry> {
-    let entry = tree.open(source).await?;
-    ensure!(entry.attr.kind == FileKind::File, "{} is not a file", shown(source));
-    Ok(entry)
-}
-
-/// Creates and lists a directory. The output is the item, unless it is skipped.
-async fn prepare((target, entry): Item, options: Options<'_>) -> Result<Visited<Item, Item>> {
-    let existing = || fs::symlink_metadata(&target).ok();
-    let is_dir = entry.attr.kind == FileKind::Dir;
-    match entry.attr.kind {
-        FileKind::Dir if !options.recursive => bail!("{} is a directory; -r downloads directories", shown(&entry.path)),
-        FileKind::Symlink if !options.recursive => bail!(
-            "{} is a symlink to {}; download its target, or the link itself with -r",
-            shown(&entry.path),
-            printable(&entry.tree.readlink(entry.attr.ino).await?)
-        ),
-        _ if options.no_clobber && existing().is_some_and(|meta| !(is_dir && meta.is_dir())) => {
+/// Writes the files one after another.
+async fn get_into_stream(run: &Run<'_>, remote: &Tree, sources: &[OsString], to: &Path, stream: Stream) -> Result<()> {
+    let options = run.options;
+    if stream == Stream::Special {
+        // An earlier download may have created the link.
+        ensure!(
+            !(options.recursive && to.is_symlink()),
+            "{} links to a device or fifo; omit -r to write to it",
+            shown(to)
+        );
+        if options.no_clobber {
             options.skip(0, &ProgressBar::hidden());
-            return Ok(Visited::leaf(None));
-        }
-        FileKind::Dir => {}
-        _ => return Ok(Visited::leaf(Some((target, entry)))),
-    }
-    create_dir(&target, &entry.attr)?;
-    let mut children = Vec::new();
-    for (name, child) in entry.children().await? {
-        if child.attr.kind == FileKind::Dir || !is_temporary(name.as_bytes()) {
-            children.push((target.join(OsStr::from_bytes(name.as_bytes())), Box::new(child)));
+            return Ok(());
         }
     }
-    Ok(Visited { output: Some((target, entry)), children })
+    if options.dry_run {
+        run.open(remote, sources).await?.iter().for_each(|_| options.report(Action::Replace, to, false));
+        return run.failures.finish();
+    }
+    // The reader of a fifo must see its end even if a source is missing.
+    let path = to.to_owned();
+    let output =
+        tokio::task::spawn_blocking(move || stream.open(&path, true)).await?.with_context(|| unwritable(to))?;
+    for source in run.open(remote, sources).await? {
+        match run.failures.check(write_entry(&source.entry, options.bwlimit, &output).await) {
+            // Only the reader of standard output may stop early without an error.
+            Err(error) if stream != Stream::Descriptor(libc::STDOUT_FILENO) => match error.downcast()? {
+                PrintError::Closed => bail!("{}: its reader has closed it", unwritable(to)),
+                PrintError::Failed(error) => return Err(error).context(unwritable(to)),
+            },
+            // Nothing is reported, because the report could end up in the stream.
+            written => written?
+                .iter()
+                .for_each(|()| Options { on_change: None, ..options }.count(to, true, source.entry.attr.size)),
+        }
+    }
+    if output.metadata()?.file_type().is_block_device() {
+        output.sync_all().with_context(|| unwritable(to))?;
+    }
+    run.failures.finish()
 }
 
 impl<'a> Get<'a> {
-    fn new(options: Options<'a>, reporter: &'a dyn Reporter) -> Get<'a> {
-        Get {
-            options,
-            reporter,
-            flow: Flow::new(options.bwlimit),
-            files: BTreeMap::new(),
-            dirs: Vec::new(),
-            failure: OnceCell::new(),
-        }
+    fn new(run: &'a Run<'a>) -> Get<'a> {
+        let (files, dirs, displaced) = Default::default();
+        Get { run, options: run.options, flow: Flow::new(run.options.bwlimit), files, dirs, displaced }
     }
 
-    async fn add_tree(&mut self, target: PathBuf, top: Entry) -> Result<()> {
-        let (options, reporter) = (self.options, self.reporter);
-        let is_dir = top.attr.kind == FileKind::Dir;
-        let excluded = &if is_dir { options.exclusions(&target) } else { Default::default() };
-        let (root, failure, source) = (&target, &self.failure, &PathBuf::from(&top.path));
+    async fn add_tree(&mut self, top: Item) -> Result<()> {
+        let Get { run, files, dirs, displaced, .. } = self;
+        let (run, displaced, listing) = (*run, &*displaced, Work::Entries("listing"));
+        let progress = if top.source.entry.is_dir() { run.reporter.progress(listing) } else { listing.counter() };
         let visit = |item: Item| async move {
-            if item.0 != *root && options.excludes(source, item.1.path.as_ref(), item.1.attr.kind == FileKind::Dir) {
-                return Ok(Visited::leaf(None));
-            }
-            if item.0.strip_prefix(root).is_ok_and(|path| excluded.has_path(path)) {
-                reporter.notice(own_files::notice(Path::new(&item.1.path)));
-                return Ok(Visited::leaf(None));
-            }
-            match prepare(item, options).await {
-                Err(error) if error.is::<io::Error>() => {
-                    failure.set(error).unwrap_or_else(|further| reporter.notice(format!("{further:#}")));
-                    Ok(Visited::leaf(None))
-                }
-                visited => visited,
-            }
+            anyhow::Ok(run.failures.check(prepare(run, item, displaced).await)?.unwrap_or(Visited::leaf(None)))
         };
-        let add = |(target, entry): Item| {
-            match entry.attr.kind {
-                FileKind::Dir => self.dirs.push((target, entry)),
-                FileKind::File | FileKind::Symlink => {
-                    if let Some(earlier) = self.files.get(&target).filter(|earlier| earlier.path != entry.path) {
-                        ensure!(
-                            !options.refuses_clashes,
-                            "{} and {} have the same target; download them separately",
-                            shown(&earlier.path),
-                            shown(&entry.path)
-                        );
-                        reporter.notice(same_target(&earlier.path, &entry.path));
-                    }
-                    self.files.insert(target, entry);
-                }
-                _ => reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(&entry.path))),
+        let add = |item: Item| {
+            if item.source.entry.is_dir() {
+                dirs.push(item);
+            } else {
+                files.get(&item.target).iter().for_each(|earlier| run.clash(&earlier.path, &item.source.path));
+                files.insert(item.target, item.source);
             }
             Ok(())
         };
-        let listing = Work::Entries("listing");
-        let progress = if is_dir { reporter.progress(listing) } else { listing.counter() };
-        walk(vec![(target.clone(), Box::new(top))], &progress, visit, add).await
+        walk(vec![top], &progress, visit, add).await
     }
 
-    async fn finish(self) -> Result<()> {
-        let sizes = self.files.values().filter(|file| file.attr.kind == FileKind::File).map(|file| file.attr.size);
-        let bar = self
-            .reporter
-            .progress(Work::Transfer { files: self.files.len(), bytes: sizes.fold(0, u64::saturating_add) });
-        let unwritable = |target: &Path| format!("cannot write {}", shown(target));
-        let download = async |target: &Path, file: &Entry| {
+    async fn download_all(&mut self) -> Result<()> {
+        let files = std::mem::take(&mut self.files);
+        let attrs = files.values().map(|file| &file.entry.attr).filter(|attr| attr.kind == FileKind::File);
+        let bytes = attrs.fold(0, |sum, attr| attr.size.saturating_add(sum));
+        let bar = self.run.reporter.progress(Work::Transfer { files: files.len(), bytes });
+        let download = async |(target, file): (&Path, &Entry)| {
             let mut attempts = 1;
             loop {
                 match self.download(target, file, &bar).await {
                     Err(error) if error.is::<Overwritten>() && attempts < MAX_ATTEMPTS => attempts += 1,
                     Err(error) if error.is::<io::Error>() => return Err(error.context(unwritable(target))),
-                    result => return result,
+                    result => return result.map_err(|error| with_path(&file.path, error)),
                 }
             }
         };
-        let downloaded = pipeline(self.files.iter().map(|(target, file)| download(target, file))).await;
-        BTreeSet::from_iter(self.files.keys().map(|target| dir_of(target))).into_iter().for_each(remove_expired);
-        downloaded?;
-        self.dirs
-            .iter()
-            .try_for_each(|(target, dir)| self.keep_mtime(target, &dir.attr).with_context(|| unwritable(target)))
+        let downloaded =
+            self.run.each(files.iter().map(|(target, file)| (target.as_path(), &file.entry)), download).await;
+        if !self.options.dry_run {
+            BTreeSet::from_iter(files.keys().map(|target| dir_of(target))).into_iter().for_each(remove_expired);
+        }
+        downloaded.map(drop)
     }
 
     async fn download(&self, target: &Path, Entry { tree, path, attr }: &Entry, bar: &ProgressBar) -> Result<()> {
@@ -257,11 +240,15 @@ impl<'a> Get<'a> {
                 && may_link_to_share(attr)
                 && let Some(warning) = unfollowed_warning(&link)
             {
-                self.reporter.notice(warning);
+                self.run.reporter.notice(warning);
             }
             if self.options.update && fs::read_link(target).is_ok_and(|old| *old.as_os_str().as_bytes() == *link) {
                 self.options.skip(0, bar);
                 return Ok(self.keep_mtime(target, attr)?);
+            }
+            if self.options.dry_run {
+                self.options.count(target, target.symlink_metadata().is_ok(), 0);
+                return Ok(());
             }
             std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
             return self.install(&scratch.0, target, attr);
@@ -276,6 +263,10 @@ impl<'a> Get<'a> {
         {
             self.options.skip(attr.size, bar);
             return Ok(self.keep_mtime(target, attr)?);
+        }
+        if self.options.dry_run {
+            self.options.count(target, existing.is_some(), attr.size);
+            return Ok(());
         }
         let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
             Some(partial) => {
@@ -325,44 +316,60 @@ impl<'a> Get<'a> {
 
     fn install(&self, complete: &Path, target: &Path, attr: &Attr) -> Result<()> {
         self.keep_mtime(complete, attr)?;
+        let has_replaced = self.options.on_change.is_some() && target.symlink_metadata().is_ok();
+        let count = |()| self.options.count(target, has_replaced, attr.size);
         if self.options.no_clobber {
             match rustix::fs::renameat_with(CWD, complete, CWD, target, RenameFlags::NOREPLACE) {
                 Err(Errno::EXIST) => return Ok(()),
                 // NFS lacks the flag, so the check before the download has to do.
                 Err(Errno::INVAL) => {}
-                renamed => return Ok(renamed.map(|()| self.options.count(attr.size)).map_err(io::Error::from)?),
+                renamed => return Ok(renamed.map(count).map_err(io::Error::from)?),
             }
         }
-        Ok(fs::rename(complete, target).map(|()| self.options.count(attr.size))?)
+        Ok(fs::rename(complete, target).map(count)?)
     }
 
     fn keep_mtime(&self, path: &Path, attr: &Attr) -> io::Result<()> {
-        if self.options.preserve {
+        if self.options.preserve && !self.options.dry_run {
             rustix::fs::utimensat(CWD, path, &only_mtime(attr.mtime), AtFlags::SYMLINK_NOFOLLOW)?;
         }
         Ok(())
     }
 }
 
-pub async fn write_content(tree: &Tree, source: &OsStr, bwlimit: Rate, output: impl Write) -> Result<()> {
-    write_entry(&open_file(tree, source).await?, bwlimit, output).await
-}
-
-pub async fn write_entry(file: &Entry, bwlimit: Rate, mut output: impl Write) -> Result<()> {
-    let (Entry { tree, path, attr }, mut written) = (file, 0);
-    // Gaps are holes.
-    let mut fill = |upto: u64, content: &[u8]| {
-        io::copy(&mut io::repeat(0).take(upto.saturating_sub(written)), &mut output)?;
-        written = upto + content.len() as u64;
-        output.write_all(content)?;
-        Ok::<(), PrintError>(())
+/// Creates and lists a directory. The output is the item, unless it is skipped.
+async fn prepare(run: &Run<'_>, item: Item, displaced: &RefCell<Vec<Item>>) -> Result<Visited<Item, Item>> {
+    let (Item { source, target, .. }, options, is_dir) = (&item, run.options, item.source.entry.is_dir());
+    let existing = if item.is_new { None } else { fs::symlink_metadata(target).ok() };
+    let has_dir = existing.as_ref().is_some_and(fs::Metadata::is_dir);
+    if options.no_clobber && existing.is_some() && !(is_dir && has_dir) {
+        options.skip(0, &ProgressBar::hidden());
+        return Ok(Visited::leaf(None));
+    }
+    if is_dir != has_dir && existing.is_some_and(|meta| !meta.is_symlink()) {
+        let problem = if is_dir { "directory" } else { "file" };
+        ensure!(run.displace(source, target).await?, "{} is not a {problem}; refusing to overwrite it", shown(target));
+        displaced.borrow_mut().push(item);
+        return Ok(Visited::leaf(None));
+    }
+    if !is_dir {
+        return Ok(Visited::leaf(Some(item)));
+    }
+    if has_dir {
+        run.mirror.add_dir(&source.scope, &source.path, target, None);
+    } else {
+        if !options.dry_run {
+            create_dir(target, &source.entry.attr)?;
+        }
+        options.report(Action::Create, target, true);
+    }
+    let child = |(name, source): (proto::Name, Source)| Item {
+        source: Box::new(source),
+        target: target.join(OsStr::from_bytes(name.as_bytes())),
+        is_new: !has_dir,
     };
-    let (flow, progress) = (Flow::new(bwlimit), &ProgressBar::hidden());
-    let download = Download { tree, path, ino: attr.ino, allowance: &flow.admit(attr.size).await, progress };
-    let attr = download.read(|_| Ok(false), |extent, content| Ok(fill(extent.offset, content)?), |_| Ok(())).await?;
-    fill(attr.size, &[])?;
-    output.flush().map_err(PrintError::from)?;
-    Ok(())
+    let children = run.children(source, target).await?.into_iter().map(child).collect();
+    Ok(Visited { output: Some(item), children })
 }
 
 /// The creation time tells a new directory from a deleted one with the same inode number.
@@ -372,16 +379,35 @@ fn identity(dir: &Path) -> Option<String> {
     Some(format!("{} {}", meta.ino(), created.unwrap_or_default().as_nanos()))
 }
 
-/// The owner must be able to fill the directory.
+/// Creates the directory that a single source becomes. False if another process has just created it.
+fn create_top(target: &Path, attr: &Attr) -> io::Result<bool> {
+    if means_directory(target.as_os_str()) {
+        fs::create_dir_all(dir_of(target))?;
+    }
+    create_new(target, attr)
+}
+
 fn create_dir(target: &Path, attr: &Attr) -> Result<()> {
     if fs::symlink_metadata(target).is_ok_and(|meta| meta.is_symlink()) {
         fs::remove_file(target).with_context(|| format!("cannot replace {}", shown(target)))?;
     }
-    if !target.is_dir() {
-        let created = fs::DirBuilder::new().mode(remote_mode(attr) | 0o700).create(target);
-        created.with_context(|| format!("cannot create {}", shown(target)))?;
+    create_new(target, attr).map(drop).with_context(|| uncreatable(target))
+}
+
+/// False if the directory exists. Its owner must be able to fill it.
+fn create_new(target: &Path, attr: &Attr) -> io::Result<bool> {
+    match fs::DirBuilder::new().mode(remote_mode(attr) | 0o700).create(target) {
+        Err(_) if fs::symlink_metadata(target).is_ok_and(|meta| meta.is_dir()) => Ok(false),
+        created => created.map(|()| true),
     }
-    Ok(())
+}
+
+fn uncreatable(target: &Path) -> String {
+    format!("cannot create {}", shown(target))
+}
+
+fn unwritable(target: &Path) -> String {
+    format!("cannot write {}", shown(target))
 }
 
 /// Removes a download that cannot resume.

@@ -79,6 +79,14 @@ impl OwnFiles {
         }
         found
     }
+
+    /// Whether a symlink leads to one of these files, into one of these directories, or into a synced folder's state.
+    pub(super) fn are_behind(&self, link: &Path) -> bool {
+        let Ok(real) = link.canonicalize() else { return false };
+        is_saved_credential(&real)
+            || real.iter().any(|name| name == STATE_DIR)
+            || self.0.iter().any(|(file, _)| file.canonicalize().is_ok_and(|file| real.starts_with(file)))
+    }
 }
 
 impl Exclusions {

@@ -1,75 +1,71 @@
 //! `kfs put`: creates the directories level by level, then uploads all files.
 
+mod blocks;
 mod durability;
+mod listing;
 mod moving;
 mod source;
 
-use super::attributes::local_mode;
 use super::download::Download;
-use super::extents::skip_hole;
 use super::flow::{Allowance, Flow};
+use super::run::Run;
+use super::stream::Stream;
+use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
-use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploader};
-use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, own_files, published, read_chunk, same_target};
-use crate::remote::{Remote, RemoteError, is_temporary, join, means_directory, no_directory, pipeline, umask};
+use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploaded, Uploader};
+use super::{Action, Options, ResumeKey, TargetMode, is_large, mtime_of, published, read_chunk, with_path};
+use crate::remote::{Remote, RemoteError, pipeline, umask};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, ensure};
+use blocks::Blocks;
 use durability::Durability;
 use indicatif::ProgressBar;
 use kfs_client::Client;
 use kfs_sys::text::shown;
+use listing::Entry;
 use moving::Mover;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, AttrChange, FileKind, Op, Refusal, View};
 use proto::{Ino, Name};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, Metadata, OpenOptions};
-use std::io::{ErrorKind, Seek};
+use std::fs::{self, OpenOptions};
+use std::io::Seek;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 
+/// The context of an error in a local source.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {0}")]
+pub struct UnreadableSource(String);
+
+/// The state of one command, across the namespaces that it uploads to.
+struct Command<'a> {
+    run: Run<'a>,
+    uploaders: &'a Uploaders,
+    mover: Option<Mover>,
+    /// The target directories, which get their times last.
+    dirs: RefCell<Vec<(Uploader, Ino, Entry)>>,
+    /// Directories whose targets are links to shares.
+    shared: RefCell<Vec<Entry>>,
+    /// Entries whose targets `--delete` has to remove first.
+    displaced: RefCell<Vec<Entry>>,
+}
+
+/// The uploads to one namespace.
 struct Put<'a> {
+    command: &'a Command<'a>,
+    run: &'a Run<'a>,
+    options: Options<'a>,
     remote: &'a Remote,
     uploader: Uploader,
     flow: Flow,
-    options: Options<'a>,
-    reporter: &'a dyn Reporter,
-    mover: Option<&'a Mover<'a>>,
-    /// By target, so that the last of several sources with one name wins.
+    /// By target. The last of several sources with one name wins.
     files: BTreeMap<(Ino, Name), Entry>,
-    dirs: Vec<(Ino, Entry)>,
-    /// Directories whose targets are links to shares.
-    shared: RefCell<Vec<Entry>>,
-}
-
-struct Entry {
-    source: PathBuf,
-    meta: Metadata,
-    /// The source that the command names, for `--exclude`.
-    top: Rc<Path>,
-    target: OsString,
-    /// Nothing was at the target, which saves a lookup.
-    is_new: bool,
-}
-
-impl Entry {
-    fn named(source: &Path, target: &OsStr, options: Options<'_>) -> Result<Entry> {
-        // As in `cp`, a symlink is followed unless whole trees are copied.
-        let meta = if options.recursive { fs::symlink_metadata(source) } else { fs::metadata(source) };
-        let meta = meta.with_context(|| unreadable(source))?;
-        Ok(Entry { source: source.to_owned(), meta, top: source.into(), target: target.to_owned(), is_new: false })
-    }
-
-    fn mode(&self) -> Result<u32> {
-        // Only a source that the user has named can be a symlink that is followed.
-        let is_followed = !self.meta.is_symlink() && self.source.is_symlink();
-        let file = if is_followed { &super::followed(&self.source) } else { &self.source };
-        local_mode(file, self.meta.mode()).with_context(|| unreadable(&self.source))
-    }
+    /// How many directories a dry run would have created.
+    planned_dirs: Cell<u64>,
 }
 
 /// One uploader per namespace. They outlive an interrupted [`put`], to remove its temporary files.
@@ -103,73 +99,51 @@ pub async fn put(
     options: Options<'_>,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    let mover = options.move_after.map(|min_age| Mover::new(sources, min_age, reporter)).transpose()?;
-    let (remote, mover) = (&home.enter(to).await?, mover.as_ref());
+    let mut command = Command::new(uploaders, options, reporter);
+    command.mover = options.move_after.map(|min_age| Mover::new(sources, min_age, &command.run)).transpose()?;
+    let (remote, mut entries) = (&home.enter(to).await?, Vec::new());
+    for source in sources {
+        entries.extend(
+            command.run.failures.check(Entry::named(source.as_ref(), to, sources.len(), &command.run))?.flatten(),
+        );
+    }
+    let Some(first) = entries.first() else { return command.run.failures.finish() };
     let found = match remote.resolve(to).await {
         Err(RemoteError::NotFound { .. }) => None,
         found => Some(found?),
     };
-    let dir = found.as_ref().filter(|attr| attr.kind == FileKind::Dir).map(|attr| attr.ino);
-    let unfinished = match sources {
-        [source] if options.recursive => {
-            Unfinished::of(&format!("put {} {}", home.client.prefix(), home.root.0), source.as_ref(), to)
-        }
-        _ => Unfinished::default(),
-    };
-    let resumes = match dir {
-        Some(dir) => {
-            let is_empty = async { Ok(remote.entries(dir).await?.is_empty()) };
-            unfinished.resumes(&dir.0.to_string(), is_empty, to, reporter).await?
-        }
-        None => false,
-    };
-    let options = Options { update: options.update || resumes, ..options };
-    let may_create = found.is_none() && means_directory(to) && !options.no_target_directory;
-    ensure!(
-        dir.is_some() || may_create || sources.len() == 1,
-        "{}: no such directory; to create it for several files, end it with /",
-        shown(to)
-    );
-    let mut put = Put { mover, ..Put::new(remote, uploaders, options, reporter) };
-    let listed = async {
-        let mut into_dir = dir.filter(|_| !resumes && !options.no_target_directory);
-        for source in sources {
-            if source == STANDARD {
-                ensure!(dir.is_none() && !means_directory(to), "{}: specify a target file name", shown(to));
-                put.upload_input(to).await?;
-                continue;
-            }
-            let entry = Entry::named(source.as_ref(), to, options)?;
-            let is_dir = entry.meta.is_dir();
-            if options.excludes_source(&entry.source, is_dir, sources.len(), reporter) {
-                continue;
-            }
-            ensure!(!is_dir || options.recursive, "{} is a directory; -r uploads directories", shown(source));
-            ensure!(is_dir || dir.is_none() || into_dir.is_some(), "{} is a directory; name the file", shown(to));
-            if is_dir && found.is_none() && sources.len() == 1 {
-                return put.add_new_tree(entry, &unfinished).await;
-            }
-            if may_create && into_dir.is_none() {
-                into_dir = Some(put.create_path(to, 0o777 & !umask()).await?);
-            }
-            put.add_source(entry, into_dir).await?;
-        }
-        Ok(())
-    };
-    // The sources before a bad one are still uploaded.
-    let listed = listed.await;
-    let shared = put.shared.take();
-    listed.and(put.finish(to).await)?;
-    for entry in shared {
-        let target = entry.target.clone();
-        let share = home.enter(&target).await?;
-        ensure!(share.root != remote.root, "{} links to a share that is gone; remove the link", shown(&target));
-        let mut put = Put { mover, ..Put::new(&share, uploaders, options, reporter) };
-        put.add_source(entry, None).await?;
-        put.finish(&target).await?;
+    let mut dir = found.as_ref().filter(|attr| attr.kind == FileKind::Dir).map(|attr| attr.ino);
+    let (kind, scope) =
+        (Sources::of(sources.len(), first.meta.is_dir()), format!("put {} {}", home.client.prefix(), home.root.0));
+    let unfinished = Unfinished::of(&scope, &first.source, to, kind, options);
+    if let Some(dir) = dir
+        && let is_empty = async { Ok(remote.entries(dir).await?.is_empty()) }
+        && unfinished.resumes(&dir.0.to_string(), is_empty, to, reporter).await?
+    {
+        command.run.options = Options { update: true, target: TargetMode::Exact, ..options };
     }
-    mover.map_or(Ok(()), Mover::finish)?;
-    if unfinished.exists() {
+    let mut inside = is_inside(to, found.as_ref().map(|_| dir.is_some()), kind, command.run.options)?;
+    let has_names = entries.iter().all(|entry| entry.stream.is_none_or(|stream| stream == Stream::Special));
+    ensure!(!inside || has_names, "{}: specify a target file name", shown(to));
+
+    let mut put = Put::new(&command, remote);
+    if found.is_none() && kind == Sources::Dir && !inside && !options.dry_run {
+        match put.create_top(first, &unfinished).await? {
+            Some(ino) => put.add_tree(ino, Entry { is_new: true, ..entries.remove(0) }).await?,
+            // Another job was first, so this one acts as if it had started later.
+            None => inside = options.target == TargetMode::Auto,
+        }
+    }
+    if inside && dir.is_none() {
+        dir = Some(put.create_path(to, 0o777 & !umask()).await?);
+    }
+    for entry in entries {
+        let entry = Entry { is_new: options.dry_run && found.is_none(), ..entry };
+        command.run.failures.check(put.add_source(entry, dir.filter(|_| inside)).await)?;
+    }
+    put.upload_all(to).await?;
+    Box::pin(command.finish(home, &sources[0], to)).await?;
+    if unfinished.exists() && !options.dry_run {
         // The logout would wait for this, and the command can still be interrupted or fail until then.
         remote.client.wait_until_durable().await;
         if remote.client.lost_changes() == 0 {
@@ -179,7 +153,7 @@ pub async fn put(
     Ok(())
 }
 
-/// Uploads one file over whatever file has the name now.
+/// Uploads one regular file over whatever file has the name now.
 pub async fn put_one(
     remote: &Remote,
     uploaders: &Uploaders,
@@ -187,178 +161,98 @@ pub async fn put_one(
     name: &OsStr,
     reporter: &dyn Reporter,
 ) -> Result<()> {
-    ensure!(!file.is_dir(), "{} is not a file", shown(file));
-    let mut put = Put::new(remote, uploaders, Options::default(), reporter);
-    put.add_source(Entry::named(file, name, put.options)?, None).await?;
-    put.finish(name).await
+    ensure!(file.is_file() && Stream::at(&Path::new(".").join(file), 0).is_none(), "{} is not a file", shown(file));
+    // Here, `-` is a name.
+    let source = if file == Path::new(super::STANDARD) { Path::new("./-") } else { file };
+    let options = Options { target: TargetMode::Exact, ..Options::default() };
+    put(remote, uploaders, &[source.into()], name, options, reporter).await
+}
+
+impl<'a> Command<'a> {
+    fn new(uploaders: &'a Uploaders, options: Options<'a>, reporter: &'a dyn Reporter) -> Command<'a> {
+        let (dirs, shared, displaced) = Default::default();
+        Command { run: Run::new(options, reporter), uploaders, mover: None, dirs, shared, displaced }
+    }
+
+    /// The steps after the uploads to the target's own namespace.
+    async fn finish(&self, home: &Remote, source: &OsStr, to: &OsStr) -> Result<()> {
+        let (run, options) = (&self.run, self.run.options);
+        self.upload_shared(home).await?;
+        run.complete(source).await?;
+        for entry in self.displaced.take() {
+            match options.dry_run {
+                true => options.report(Action::Replace, &entry.target, entry.meta.is_dir()),
+                false => _ = run.failures.check(self.upload_alone(&home.enter(&entry.target).await?, entry).await)?,
+            }
+        }
+        let set_mtime = async |(uploader, ino, dir): (Uploader, Ino, Entry)| {
+            let change = AttrChange { mtime: Some(mtime_of(&dir.meta)), ..AttrChange::default() };
+            Ok(uploader.set_attributes(ino, change).await.map_err(RemoteError::call(&dir.target))?)
+        };
+        run.each(self.dirs.take(), set_mtime).await?;
+        for client in self.uploaders.clients() {
+            client.sync(&client.patience()).await.map_err(RemoteError::call(to))?;
+        }
+        self.mover.iter().for_each(|mover| mover.finish(run));
+        run.failures.finish()
+    }
+
+    async fn upload_shared(&self, home: &Remote) -> Result<()> {
+        for entry in self.shared.take() {
+            let upload = async {
+                let share = home.enter(&entry.target).await?;
+                ensure!(
+                    share.root != home.root,
+                    "{} links to a share that is gone; remove the link",
+                    shown(&entry.target)
+                );
+                self.upload_alone(&share, entry).await
+            };
+            self.run.failures.check(upload.await)?;
+        }
+        Ok(())
+    }
+
+    async fn upload_alone(&self, remote: &Remote, entry: Entry) -> Result<()> {
+        let (mut put, target) = (Put::new(self, remote), entry.target.clone());
+        put.add_source(entry, None).await?;
+        put.upload_all(&target).await
+    }
 }
 
 impl<'a> Put<'a> {
-    fn new(remote: &'a Remote, uploaders: &Uploaders, options: Options<'a>, reporter: &'a dyn Reporter) -> Put<'a> {
+    fn new(command: &'a Command<'a>, remote: &'a Remote) -> Put<'a> {
+        let options = command.run.options;
         Put {
-            remote,
-            uploader: uploaders.of(remote).with_index(options.index()),
-            flow: Flow::new(options.bwlimit),
+            command,
+            run: &command.run,
             options,
-            reporter,
-            mover: None,
+            remote,
+            uploader: command.uploaders.of(remote).with_index(options.index()),
+            flow: Flow::new(options.bwlimit),
             files: BTreeMap::new(),
-            dirs: Vec::new(),
-            shared: RefCell::default(),
+            planned_dirs: Cell::new(0),
         }
     }
 
-    /// Adds a directory whose target does not exist.
-    async fn add_new_tree(&mut self, top: Entry, unfinished: &Unfinished) -> Result<()> {
-        let mode = top.mode()?;
-        unfinished.begin(self.options, self.reporter);
-        let created = self.create_path(&top.target, mode).await;
-        match &created {
-            Ok(ino) => unfinished.identify(&ino.0.to_string(), self.reporter),
-            // The request may still be executed.
-            Err(RemoteError::Failed { .. }) => {}
-            Err(_) => unfinished.end(),
+    async fn upload_all(self, to: &OsStr) -> Result<()> {
+        let sized = self.files.values().filter(|file| file.meta.is_file() && file.stream.is_none());
+        let bytes = sized.map(|file| file.meta.len()).sum();
+        let bar = self.run.reporter.progress(Work::Transfer { files: self.files.len(), bytes });
+        if !self.options.dry_run {
+            self.remove_leftovers(bytes).await?;
         }
-        self.add_tree(created?, Entry { is_new: true, ..top }).await
-    }
-
-    async fn create_path(&self, path: &OsStr, mode: u32) -> Result<Ino, RemoteError> {
-        self.remote.mkdir(path, true, mode).await?;
-        Ok(self.remote.resolve(path).await?.ino)
-    }
-
-    async fn add_source(&mut self, mut entry: Entry, into_dir: Option<Ino>) -> Result<()> {
-        let source = &entry.source.clone();
-        // `.` has no name, so its content goes into the target.
-        let place = into_dir.zip(source.file_name());
-        if let Some((_, name)) = place {
-            entry.target = join(&entry.target, name);
-        }
-        if entry.meta.is_dir() {
-            match self.remote.find(&entry.target).await? {
-                Some(attr) if self.remote.is_share_link(&attr).await? => {
-                    self.shared.get_mut().push(entry);
-                    return Ok(());
-                }
-                existing => entry.is_new = existing.is_none(),
-            }
-            return self.add_tree(self.create_path(&entry.target, entry.mode()?).await?, entry).await;
-        }
-        ensure!(!means_directory(&entry.target), no_directory(&entry.target));
-        ensure!(self.options.recursive || entry.meta.is_file(), "{} is not a file", shown(source));
-        let place = match place {
-            Some((dir, name)) => (dir, Name::new(name.as_bytes())?),
-            None => self.remote.parent(&entry.target).await?,
-        };
-        self.add_file(place, entry);
-        Ok(())
-    }
-
-    async fn add_tree(&mut self, ino: Ino, top: Entry) -> Result<()> {
-        let (excluded, root) = (self.options.exclusions(&top.source), top.source.clone());
-        let mut level = vec![(ino, top)];
-        while !level.is_empty() {
-            let mut subdirs = Vec::new();
-            for (ino, dir) in &level {
-                let unlistable = || format!("cannot list {}", shown(&dir.source));
-                let children = match self.mover {
-                    Some(mover) => mover.list(dir),
-                    None => Some(fs::read_dir(&dir.source).with_context(unlistable)?),
-                };
-                for child in children.into_iter().flatten() {
-                    let child = child.with_context(unlistable)?;
-                    let (source, name) = (dir.source.join(child.file_name()), child.file_name());
-                    if self.options.excludes(&dir.top, &source, child.file_type().is_ok_and(|kind| kind.is_dir()))
-                        || self.mover.is_some() && source::original_name(&name).is_some()
-                    {
-                        continue;
-                    }
-                    if is_temporary(name.as_bytes()) {
-                        self.reporter.notice(format!("skipped {}: an incomplete transfer", shown(&source)));
-                        continue;
-                    }
-                    let meta = match child.metadata() {
-                        // Programs rename files in an outbox at any time.
-                        Err(error) if error.kind() == ErrorKind::NotFound && self.mover.is_some() => continue,
-                        meta => meta.with_context(|| unreadable(&source))?,
-                    };
-                    if excluded.has_path(source.strip_prefix(&root)?)
-                        || excluded.has_file(&meta)
-                        || excluded.has_copy(&meta, || source.clone())
-                    {
-                        self.reporter.notice(own_files::notice(&source));
-                        continue;
-                    }
-                    // Emptied directories stay in an outbox, and must not come back once a consumer has removed them.
-                    if self.mover.is_some() && meta.is_dir() && source::has_only_directories(&source) {
-                        continue;
-                    }
-                    let place = (*ino, Name::new(name.as_bytes()).with_context(|| shown(&source))?);
-                    let (top, target) = (Rc::clone(&dir.top), join(&dir.target, &name));
-                    let entry = Entry { source, meta, top, target, is_new: dir.is_new };
-                    if entry.meta.is_dir() { subdirs.push((place, entry)) } else { self.add_file(place, entry) }
-                }
-            }
-            self.dirs.append(&mut level);
-            level.extend(
-                pipeline(subdirs.into_iter().map(|(place, dir)| self.mkdir(place, dir))).await?.into_iter().flatten(),
-            );
-        }
-        Ok(())
-    }
-
-    fn add_file(&mut self, place: (Ino, Name), entry: Entry) {
-        if !entry.meta.is_file() && !entry.meta.is_symlink() {
-            self.reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(&entry.source)));
-        } else if self.mover.is_none_or(|mover| mover.accepts(&place, &entry)) {
-            if let Some(earlier) = self.files.get(&place).filter(|earlier| earlier.source != entry.source) {
-                self.reporter.notice(same_target(earlier.source.as_ref(), entry.source.as_ref()));
-            }
-            self.files.insert(place, entry);
-        }
-    }
-
-    async fn mkdir(&self, place: (Ino, Name), dir: Entry) -> Result<Option<(Ino, Entry)>> {
-        match self.remote.create_dir(&dir.target, place.clone(), dir.mode()?).await {
-            Err(RemoteError::Refused { refusal: Refusal::Exists, path }) => {
-                match self.lookup(&dir.target, place).await? {
-                    Some(attr) if attr.kind == FileKind::Dir => Ok(Some((attr.ino, Entry { is_new: false, ..dir }))),
-                    Some(attr) if self.remote.is_share_link(&attr).await? => {
-                        self.shared.borrow_mut().push(dir);
-                        Ok(None)
-                    }
-                    Some(_) if self.options.no_clobber => {
-                        self.mover.iter().for_each(|mover| mover.keep(&dir, &format!("{path} is not a directory")));
-                        Ok(None)
-                    }
-                    _ => Err(RemoteError::Refused { path, refusal: Refusal::NotDirectory }.into()),
-                }
-            }
-            created => Ok(Some((created?.ino, Entry { is_new: true, ..dir }))),
-        }
-    }
-
-    async fn finish(self, to: &OsStr) -> Result<()> {
-        let bytes = self.files.values().filter(|file| file.meta.is_file()).map(|file| file.meta.len()).sum();
-        let bar = self.reporter.progress(Work::Transfer { files: self.files.len(), bytes });
-        self.remove_leftovers(bytes).await?;
-        if let Some(mover) = self.mover {
+        if self.command.mover.is_some() && !self.options.dry_run {
             let durability = Durability::new(self.remote.client.clone()).await.map_err(RemoteError::call(to))?;
-            pipeline(self.files.iter().map(|file| mover.move_file(&self, &durability, file, &bar))).await?;
+            self.run.each(&self.files, async |file| moving::move_file(&self, &durability, file, &bar).await).await?;
         } else {
-            pipeline(self.files.iter().map(|(place, file)| self.upload(place, file, &bar))).await?;
+            self.run.each(&self.files, async |(place, file)| self.upload(place, file, &bar).await).await?;
         }
-        let (uploader, client) = (&self.uploader, &self.remote.client);
-        let set_mtime = async |(ino, dir): &(Ino, Entry)| {
-            let change = AttrChange { mtime: Some(mtime_of(&dir.meta)), ..AttrChange::default() };
-            Ok(uploader.set_attributes(*ino, change).await.map_err(RemoteError::call(&dir.target))?)
-        };
-        pipeline(self.dirs.iter().filter(|_| self.options.preserve).map(set_mtime)).await?;
-        Ok(client.sync(&client.patience()).await.map_err(RemoteError::call(to))?)
+        Ok(())
     }
 
     async fn remove_leftovers(&self, needed_bytes: u64) -> Result<()> {
-        let large = self.files.iter().filter(|(_, file)| is_large(file.meta.len()));
+        let large = self.files.iter().filter(|(_, file)| is_large(file.meta.len()) || file.stream.is_some());
         let wanted = Vec::from_iter(large.map(|((dir, name), _)| resume_key(*dir, name)));
         let dirs = self.files.iter().filter(|(_, file)| !file.is_new).map(|((dir, _), _)| *dir);
         let sweep = async |dir| Ok(self.uploader.temporaries.sweep(dir, needed_bytes, &wanted).await);
@@ -366,18 +260,25 @@ impl<'a> Put<'a> {
     }
 
     async fn upload(&self, place: &(Ino, Name), file: &Entry, bar: &ProgressBar) -> Result<()> {
-        let Entry { source, meta, target: path, .. } = file;
+        let Entry { source, target: path, .. } = file;
         let old = self.existing(place, file).await?;
+        let (exists, size) = (old.is_some(), file.meta.len());
         let skip = || {
-            self.options.skip(meta.len(), bar);
+            self.options.skip(size, bar);
             Ok(())
         };
-        if old.is_some() && self.options.no_clobber {
+        if exists && self.options.no_clobber {
             return skip();
         }
-        let target = self.target_of(place, file, old.is_some())?;
+        if old.as_ref().is_some_and(|old| old.kind == FileKind::Dir) {
+            return self.displace(file.clone(), Refusal::IsDirectory);
+        }
         let old = old.filter(|_| self.options.update);
-        if meta.is_symlink() {
+        let published = if let Some(stream) = file.stream {
+            let target = self.target_of(place, file, exists)?;
+            self.unless_dry(Box::pin(self.send_stream(source, stream, &target, path))).await
+        } else if file.meta.is_symlink() {
+            let target = self.target_of(place, file, exists)?;
             let link = fs::read_link(source).with_context(|| unreadable(source))?.into_os_string();
             if let Some(old) = old.filter(|old| old.kind == FileKind::Symlink)
                 && target.mtime.is_none_or(|mtime| mtime == old.mtime)
@@ -385,18 +286,37 @@ impl<'a> Put<'a> {
             {
                 return skip();
             }
-            return self.conclude(path, self.uploader.symlink(&target, link.as_bytes()).await);
-        }
-        // The file may have become a fifo, whose open would wait for a writer.
-        let local = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(source);
-        let local = local.with_context(|| unreadable(source))?;
-        if let Some(old) = &old
-            && self.keep_if_equal(file, &local, old, &self.flow.admit(meta.len()).await).await?
-        {
-            return skip();
-        }
-        let next = async || read_block(&local, meta.len()).with_context(|| unreadable(source));
-        self.conclude(path, self.send(&target, meta.len(), Some(&local), next, bar).await)
+            self.unless_dry(async { published(path, self.uploader.symlink(&target, link.as_bytes()).await) }).await
+        } else {
+            // The file may have become a fifo, whose open would wait for a writer.
+            let local = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(source);
+            let local = local.with_context(|| unreadable(source))?;
+            let file = &Entry { meta: local.metadata().with_context(|| unreadable(source))?, ..file.clone() };
+            ensure!(file.meta.is_file(), "{} is not a file", shown(source));
+            if let Some(old) = &old
+                && self.keep_if_equal(file, &local, old, &self.flow.admit(size).await).await?
+            {
+                return skip();
+            }
+            self.unless_dry(self.send_file(file, &local, &self.target_of(place, file, exists)?, bar)).await
+        };
+        published?.iter().for_each(|size| self.options.count(path, exists, *size));
+        Ok(())
+    }
+
+    /// The size of the published file, or `None` if `--no-clobber` has kept another.
+    async fn unless_dry(&self, upload: impl Future<Output = Result<Option<Attr>>>) -> Result<Option<u64>> {
+        Ok(if self.options.dry_run { Some(0) } else { upload.await?.map(|attr| attr.size) })
+    }
+
+    /// For an entry whose target is of the other type.
+    fn displace(&self, entry: Entry, refusal: Refusal) -> Result<()> {
+        ensure!(
+            self.run.mirror.displace(entry.target.as_ref()),
+            RemoteError::Refused { path: shown(&entry.target), refusal }
+        );
+        self.command.displaced.borrow_mut().push(entry);
+        Ok(())
     }
 
     /// Whether `old` has the content of `local`. If so, `--preserve` sets its time.
@@ -411,25 +331,48 @@ impl<'a> Put<'a> {
         let is_equal =
             Download { tree: self.remote, path, ino: old.ino, allowance, progress }.equals(old, local).await?;
         local.rewind().with_context(|| unreadable(&file.source))?;
-        if is_equal && self.options.preserve && old.mtime != mtime {
+        if is_equal && self.options.preserve && !self.options.dry_run && old.mtime != mtime {
             let change = AttrChange { mtime: Some(mtime), ..AttrChange::default() };
             self.uploader.set_attributes(old.ino, change).await.map_err(RemoteError::call(path))?;
         }
         Ok(is_equal)
     }
 
-    /// Uploads standard input. A thread reads it, so that Ctrl-C is handled while the read blocks.
-    async fn upload_input(&self, to: &OsStr) -> Result<()> {
-        let place = self.remote.parent(to).await?;
-        let exists = self.lookup(to, place.clone()).await?.is_some();
-        if exists && self.options.no_clobber {
-            self.options.skip(0, &ProgressBar::hidden());
-            return Ok(());
-        }
-        let target = self.target(place, 0o666 & !umask(), exists);
-        let (sender, mut chunks) = tokio::sync::mpsc::channel(1);
+    async fn send_file(
+        &self,
+        file: &Entry,
+        local: &fs::File,
+        target: &Target,
+        bar: &ProgressBar,
+    ) -> Result<Option<Attr>> {
+        let (Entry { source, meta, target: path, .. }, mut blocks) = (file, Blocks::new(local, &file.meta));
+        let allowance = self.flow.admit(meta.len()).await;
+        let next = async || blocks.read().with_context(|| unreadable(source));
+        let uploaded = self.send(target, meta.len(), Some(local), next, &allowance, bar).await;
+        let uploaded = uploaded.map_err(|error| with_path(path, error))?;
+        ensure!(
+            blocks.are_current().await.with_context(|| unreadable(source))?,
+            "{} changed during the upload, so {} is left as it was; repeat the command when nothing writes to it",
+            shown(source),
+            shown(path)
+        );
+        published(path, self.uploader.publish(uploaded, target).await)
+    }
+
+    /// A thread opens and reads the stream, so that Ctrl-C is handled while that blocks.
+    async fn send_stream(&self, source: &Path, stream: Stream, target: &Target, path: &OsStr) -> Result<Option<Attr>> {
+        let ((sender, mut chunks), local) = (tokio::sync::mpsc::channel(1), source.to_owned());
         std::thread::Builder::new().name("kfs-input".to_owned()).spawn(move || {
-            while let Some(chunk) = read_chunk(std::io::stdin().lock(), u64::MAX).transpose() {
+            let input = match stream.open(&local, false) {
+                Ok(input) => input,
+                Err(error) => return drop(sender.blocking_send(Err(error))),
+            };
+            let read = || match stream {
+                // The buffer of standard input may hold what followed a password.
+                Stream::Descriptor(libc::STDIN_FILENO) => read_chunk(std::io::stdin().lock(), u64::MAX),
+                _ => read_chunk(&input, u64::MAX),
+            };
+            while let Some(chunk) = read().transpose() {
                 // A terminal reports the end only once.
                 let is_full = chunk.as_ref().is_ok_and(|chunk| chunk.len() == CHUNK_BYTES);
                 if sender.blocking_send(chunk).is_err() || !is_full {
@@ -437,49 +380,36 @@ impl<'a> Put<'a> {
                 }
             }
         })?;
-        let mut read = async || chunks.recv().await.transpose().context("cannot read the data to upload");
+        let mut read = async || chunks.recv().await.transpose().with_context(|| unreadable(source));
         let mut first = read().await?;
         let size = Some(first.as_ref().map_or(0, Vec::len)).filter(|len| *len < CHUNK_BYTES);
+        let size = size.map_or(u64::MAX, |len| len as u64);
         let next = async || Ok(if first.is_some() { first.take() } else { read().await? }.map(Block::Data));
-        self.conclude(
-            to,
-            self.send(&target, size.map_or(u64::MAX, |len| len as u64), None, next, &ProgressBar::hidden()).await,
-        )
+        let allowance = self.flow.admit(size).await;
+        let uploaded = self.send(target, size, None, next, &allowance, &ProgressBar::hidden()).await;
+        published(path, self.uploader.publish(uploaded.map_err(|error| with_path(path, error))?, target).await)
     }
 
-    /// Uploads and publishes one file. `size` is an estimate.
+    /// Uploads the content of one file. `size` is an estimate.
     async fn send(
         &self,
         target: &Target,
         size: u64,
         source: Option<&fs::File>,
         next: impl AsyncFnMut() -> Result<Option<Block>>,
+        allowance: &Allowance<'_>,
         bar: &ProgressBar,
-    ) -> Result<Attr> {
+    ) -> Result<Uploaded> {
         let key = is_large(size).then(|| resume_key(target.dir, &target.name));
-        let allowance = self.flow.admit(size).await;
         let source = source.map(|file| LocalSource { file, originals: &[] });
-        let uploaded = self.uploader.send(target, key, source, next, &allowance, bar).await?;
-        self.uploader.publish(uploaded, target).await
+        self.uploader.send(target, key, source, next, allowance, bar).await
     }
 
-    /// Counts an upload, or adds the path to its error.
-    fn conclude(&self, path: &OsStr, result: Result<Attr>) -> Result<()> {
-        if let Some(attr) = published(path, result)? {
-            self.options.count(attr.size);
-        }
-        Ok(())
-    }
-
-    fn target_of(&self, place: &(Ino, Name), file: &Entry, exists: bool) -> Result<Target> {
-        let mtime = self.options.preserve.then(|| mtime_of(&file.meta));
-        Ok(Target { mtime, ..self.target(place.clone(), file.mode()?, exists) })
-    }
-
-    fn target(&self, (dir, name): (Ino, Name), mode: u32, exists: bool) -> Target {
+    fn target_of(&self, (dir, name): &(Ino, Name), file: &Entry, exists: bool) -> Result<Target> {
+        let mtime = (self.options.preserve && file.stream.is_none()).then(|| mtime_of(&file.meta));
         let inherit = if exists { Inherit::All } else { Inherit::Nothing };
         let overwrite = if self.options.no_clobber { Overwrite::Never } else { Overwrite::Always };
-        Target { dir, name, mode, mtime: None, overwrite, inherit }
+        Ok(Target { dir: *dir, name: name.clone(), mode: file.mode()?, mtime, overwrite, inherit })
     }
 
     async fn existing(&self, place: &(Ino, Name), file: &Entry) -> Result<Option<Attr>> {
@@ -498,13 +428,6 @@ fn resume_key(dir: Ino, name: &Name) -> ResumeKey {
     ResumeKey::of(&[&dir.0.to_le_bytes(), name.as_bytes()])
 }
 
-fn read_block(file: &fs::File, size: u64) -> std::io::Result<Option<Block>> {
-    match skip_hole(file, size)? {
-        0 => Ok(read_chunk(file, size)?.map(Block::Data)),
-        len => Ok(Some(Block::Hole { len })),
-    }
-}
-
-fn unreadable(path: &Path) -> String {
-    format!("cannot read {}", shown(path))
+fn unreadable(path: &Path) -> UnreadableSource {
+    UnreadableSource(shown(path))
 }

@@ -4,7 +4,8 @@
 //! a file in the state directory. It is written before the target is created, and then gets the target's identity, so
 //! that it does not apply to a later directory of the same name.
 
-use super::{Options, ResumeKey};
+use super::target::Sources;
+use super::{Options, ResumeKey, TargetMode};
 use crate::report::Reporter;
 use anyhow::Result;
 use kfs_sys::text::shown;
@@ -27,7 +28,12 @@ pub(super) struct Unfinished {
 
 impl Unfinished {
     /// `scope` tells directions and accounts apart.
-    pub fn of(scope: &str, local: &Path, remote: &OsStr) -> Unfinished {
+    pub fn of(scope: &str, local: &Path, remote: &OsStr, sources: Sources, options: Options<'_>) -> Unfinished {
+        let is_irrelevant =
+            options.target == TargetMode::Inside || options.dry_run && options.target == TargetMode::Exact;
+        if sources != Sources::Dir || is_irrelevant {
+            return Unfinished::default();
+        }
         let [local, remote] = [std::path::absolute(local).unwrap_or_default(), Path::new("/").join(remote)]
             .map(|path| PathBuf::from_iter(path.components()).into_os_string());
         let key = ResumeKey::of(&[scope.as_bytes(), local.as_bytes(), remote.as_bytes()]);
@@ -53,7 +59,7 @@ impl Unfinished {
     }
 
     pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
-        if (options.update || options.move_after.is_some()) && !options.no_target_directory {
+        if (options.update || options.delete || options.move_after.is_some()) && options.target == TargetMode::Auto {
             reporter.notice("creating the target; add -T to later runs, or they put a second copy inside it".into());
         }
         // `identify` reports a failure.

@@ -10,6 +10,7 @@ use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Step, Target}
 use kfs_engines::history::when::{self, Moment, version_id};
 use kfs_engines::history::{emptied_share, undelete};
 use kfs_engines::remote::Tree;
+use kfs_engines::report::Failures;
 use kfs_sys::text::shown;
 use proto::message::{FileKind, When};
 use proto::outln;
@@ -114,9 +115,11 @@ fn for_each_path(
         }
         let tree = home.enter_all(paths).await?;
         let target = Target { live: entered.get_or_init(|| tree), leftovers: &leftovers, reporter: &terminal };
+        let failures = Failures::new(&terminal);
         for path in paths {
-            work(home, target, path, &output).await?;
+            failures.check(work(home, target, path, &output).await)?;
         }
+        failures.finish()?;
         is_everywhere = sync.after_restoring(paths, &terminal).await?;
         Ok(())
     };

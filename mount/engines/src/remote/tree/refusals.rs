@@ -3,9 +3,9 @@
 //! An error does not say which namespace refused, so the text covers each one that the command has opened.
 
 use super::Tree;
-use crate::remote::RemoteError;
 use crate::remote::place::path_of;
 use crate::remote::session::{Session, SessionError};
+use crate::remote::{Advised, RemoteError};
 use indicatif::BinaryBytes;
 use proto::message::{Op, Outcome, Refusal, Resource, ShareInfo, View};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ impl Tree {
             _ => return error,
         };
         match advice {
-            Ok(Some(advice)) => anyhow::anyhow!("{error:#}; {advice}"),
+            Ok(Some(advice)) => Advised::wrap(error, advice),
             _ => error,
         }
     }

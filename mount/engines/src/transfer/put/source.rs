@@ -4,11 +4,9 @@
 //! Linux cannot unlink a name on the condition that it is a given file. So the file is first renamed to a name that no
 //! other program uses, and checked there. If a kill leaves it under that name, the next run renames it back.
 
-use super::read_block;
+use super::blocks::Blocks;
 use crate::report::Reporter;
-use crate::transfer::extents::is_zero;
 use crate::transfer::own_files::STATE_DIR;
-use crate::transfer::upload::Block;
 use crate::transfer::{dir_of, mtime_of};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_sys::text::shown;
@@ -65,7 +63,8 @@ impl<'a> Source<'a> {
     }
 
     /// A quick check, which keeps a file that was written during its upload from being published.
-    pub fn check(&self) -> Result<()> {
+    pub fn check(&self, uploaded: blake3::Hash) -> Result<()> {
+        ensure!(uploaded == self.digest, CHANGED);
         let _lease = Lease::take(&self.file)?;
         self.check_name(self.path)
     }
@@ -177,21 +176,15 @@ impl<'a> Lease<'a> {
 
     /// Hashes the content, and rewinds the file.
     async fn digest(&self) -> Result<blake3::Hash> {
-        let (mut file, mut hasher, size) = (self.0, blake3::Hasher::new(), self.0.metadata()?.len());
+        let (mut file, meta) = (self.0, self.0.metadata()?);
         file.rewind()?;
-        loop {
-            match read_block(file, size)? {
-                Some(Block::Data(plain)) if !is_zero(&plain) => {
-                    hasher.update(&plain).update(&file.stream_position()?.to_le_bytes());
-                }
-                Some(_) => {}
-                None => break,
-            }
+        let mut blocks = Blocks::new(file, &meta);
+        while blocks.read()?.is_some() {
             tokio::task::yield_now().await;
             self.check()?;
         }
         file.rewind()?;
-        Ok(hasher.finalize())
+        Ok(blocks.digest())
     }
 }
 

@@ -1,0 +1,76 @@
+//! The paths of `--files-from`, which narrow the walk of one source directory.
+
+use anyhow::{Result, ensure};
+use kfs_sys::text::shown;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+/// All paths are relative to the source.
+pub struct FileList {
+    listed: BTreeSet<PathBuf>,
+    unseen: RefCell<BTreeSet<PathBuf>>,
+    /// A listed directory is copied with its contents.
+    is_recursive: bool,
+}
+
+impl FileList {
+    /// As in rsync, a leading `/` means the source too.
+    pub fn parse(text: &[u8], ends_with_nul: bool, is_recursive: bool) -> Result<FileList> {
+        ensure!(ends_with_nul || !text.contains(&0), "it contains NUL bytes; add -0, or save it as UTF-8");
+        let (text, ends): (_, &[u8]) = match ends_with_nul {
+            true => (text, b"\0"),
+            false => (text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text), b"\r\n"),
+        };
+        let mut listed = BTreeSet::new();
+        for line in text.split(|byte| ends.contains(byte)).filter(|line| !line.is_empty()).map(OsStr::from_bytes) {
+            let parts = Path::new(line).components();
+            ensure!(parts.clone().all(|part| part != Component::ParentDir), "{} contains `..`", shown(line));
+            listed.insert(PathBuf::from_iter(parts.filter(|part| matches!(part, Component::Normal(_)))));
+        }
+        let unseen = listed.iter().filter(|path| !path.as_os_str().is_empty()).cloned().collect();
+        Ok(FileList { listed, unseen: RefCell::new(unseen), is_recursive })
+    }
+
+    /// Whether to copy this entry of the source. Nothing below an excluded entry counts as missing.
+    pub(super) fn visit(&self, path: &Path, is_dir: bool, is_excluded: bool) -> bool {
+        let leads_on = is_dir && self.has_below(path);
+        self.unseen.borrow_mut().remove(path);
+        if is_excluded && leads_on {
+            self.unseen.borrow_mut().retain(|listed| !listed.starts_with(path));
+        }
+        let reach = if self.is_recursive { usize::MAX } else { 1 };
+        leads_on || path.ancestors().take(reach).any(|path| self.listed.contains(path))
+    }
+
+    /// Whether a listed path leads through this one.
+    pub(super) fn has_below(&self, path: &Path) -> bool {
+        // The NUL sorts before every name.
+        self.listed.range(path.join("\0")..).next().is_some_and(|next| next.starts_with(path))
+    }
+
+    pub(super) fn take_unseen(&self) -> BTreeSet<PathBuf> {
+        self.unseen.take()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_selects_its_paths_and_the_way_to_them() {
+        for is_recursive in [false, true] {
+            let list = FileList::parse("\u{feff}/a/b\r\n\n./c/\nd/e\ngone".as_bytes(), false, is_recursive).unwrap();
+            let dirs = ["a", "c", "ab", "c/sub"].map(|path| list.visit(path.as_ref(), true, false));
+            assert_eq!(dirs, [true, true, false, is_recursive]);
+            assert_eq!(["a/b", "a/c", "d"].map(|path| list.visit(path.as_ref(), false, false)), [true, false, false]);
+            list.visit("d".as_ref(), true, true);
+            assert_eq!(Vec::from_iter(list.take_unseen()), [Path::new("gone")]);
+        }
+        assert!(FileList::parse(b"a\nb\0", true, false).unwrap().visit("a\nb".as_ref(), false, false));
+        assert!(FileList::parse(b"a\0", false, false).is_err() && FileList::parse(b"a/../b", false, false).is_err());
+    }
+}

@@ -1,0 +1,179 @@
+//! `--delete`: removes from a transfer's target directories what their sources lack.
+//!
+//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share by
+//! itself. An excluded path stays, and so do the directories that lead to it.
+
+use super::Action;
+use super::run::{Run, Scope};
+use crate::remote::{RESTORE_PREFIX, RemoteError, Tree, Visited, is_moved, is_temporary, walk};
+use anyhow::{Context, Result};
+use indicatif::ProgressBar;
+use kfs_sys::text::shown;
+use proto::Ino;
+use proto::message::{Delete, FileKind, Op};
+use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, Metadata};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+#[derive(Default)]
+pub(super) struct Mirror {
+    is_on: Cell<bool>,
+    dirs: RefCell<Vec<Dir>>,
+    /// The targets that have a source.
+    kept: RefCell<BTreeSet<PathBuf>>,
+    /// Sources that may lie inside the target.
+    sources: RefCell<BTreeSet<Ino>>,
+}
+
+/// A directory at the target.
+struct Dir {
+    scope: Rc<Scope>,
+    /// Where its source is or would be, for `--exclude`.
+    source: PathBuf,
+    target: PathBuf,
+    remote: Option<(Tree, Ino)>,
+}
+
+/// An entry of a [`Dir`].
+enum Stored {
+    Local(Box<Metadata>),
+    Remote { tree: Tree, ino: Ino, delete: Delete },
+}
+
+impl Mirror {
+    pub fn new(is_on: bool) -> Mirror {
+        Mirror { is_on: is_on.into(), ..Mirror::default() }
+    }
+
+    /// Adds a target directory that existed before the command. It is local unless `remote` is given.
+    pub fn add_dir(&self, scope: &Rc<Scope>, source: &Path, target: &Path, remote: Option<(&Tree, Ino)>) {
+        if self.is_on.get() {
+            let remote = remote.map(|(tree, ino)| (tree.clone(), ino));
+            let dir = Dir { scope: Rc::clone(scope), source: source.into(), target: target.into(), remote };
+            self.dirs.borrow_mut().push(dir);
+        }
+    }
+
+    /// Notes a target that has a source, even if that is skipped.
+    pub fn keep(&self, target: impl FnOnce() -> PathBuf) {
+        self.kept.borrow_mut().extend(self.is_on.get().then(target));
+    }
+
+    pub fn keep_source(&self, ino: Ino) {
+        self.sources.borrow_mut().extend(self.is_on.get().then_some(ino));
+    }
+
+    /// For a directory that is in the way of a file, or the reverse. If this returns true, the entry is deleted with
+    /// the others, and the caller then copies its source.
+    pub fn displace(&self, target: &Path) -> bool {
+        self.dirs.borrow().iter().any(|dir| target.parent() == Some(&dir.target))
+            && self.kept.borrow_mut().remove(target)
+    }
+
+    pub async fn delete(&self, run: &Run<'_>) -> Result<()> {
+        if !self.is_on.take() {
+            return Ok(());
+        }
+        let (dirs, mut extras, mut spared) = (self.dirs.take(), BTreeMap::new(), BTreeSet::new());
+        if !run.failures.is_empty() {
+            let outcome = if run.options.dry_run { "extra files are not listed" } else { "nothing was deleted" };
+            run.reporter.notice(format!("{outcome}, because a path has failed"));
+            return Ok(());
+        }
+        let visit = |dir: Dir| async move {
+            let visited = run.failures.check(self.visit(&dir, run).await)?;
+            anyhow::Ok(visited.unwrap_or_else(|| Visited::leaf(Some(vec![(dir.target, None)]))))
+        };
+        let add = |found: Vec<(PathBuf, Option<Stored>)>| {
+            for (target, extra) in found {
+                match extra {
+                    Some(extra) => drop(extras.insert(target, extra)),
+                    None => spared.extend(target.ancestors().map(Path::to_owned)),
+                }
+            }
+            Ok(())
+        };
+        walk(dirs, &ProgressBar::hidden(), visit, add).await?;
+        let mut extras = Vec::from_iter(extras.iter().filter(|(target, _)| !spared.contains(*target)));
+        // All files go at once, and then the directories from the bottom up.
+        let step = |(target, extra): &(&PathBuf, &Stored)| extra.is_dir().then(|| Reverse(target.iter().count()));
+        extras.sort_by_key(step);
+        let remove = async |&(target, extra): &(&PathBuf, &Stored)| {
+            if !run.options.dry_run {
+                extra.remove(target).await?;
+            }
+            run.options.report(Action::Delete, target, extra.is_dir());
+            Ok(())
+        };
+        for batch in extras.chunk_by(|a, b| step(a) == step(b)) {
+            run.each(batch, &remove).await?;
+        }
+        Ok(())
+    }
+
+    /// Outputs the entries of `dir` that have no source, with `None` for those that stay.
+    async fn visit(&self, dir: &Dir, run: &Run<'_>) -> Result<Visited<Dir, Vec<(PathBuf, Option<Stored>)>>> {
+        let (mut found, mut children) = (Vec::new(), Vec::new());
+        for (name, stored) in dir.list().await.with_context(|| format!("cannot list {}", shown(&dir.target)))? {
+            let (source, target, name) = (dir.source.join(&name), dir.target.join(&name), name.as_bytes());
+            if self.kept.borrow().contains(&target) {
+                continue;
+            }
+            let (is_protected, remote) = match &stored {
+                Stored::Local(meta) => (dir.scope.is_own_file(&target, meta), None),
+                Stored::Remote { tree, ino, .. } => (self.sources.borrow().contains(ino), Some((tree.clone(), *ino))),
+            };
+            let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
+            let stays = is_protected
+                || is_in_use
+                || dir.scope.is_own_path(&source)
+                || run.options.excludes(&dir.scope.top, &source, stored.is_dir());
+            if !stays && stored.is_dir() {
+                children.push(Dir { scope: Rc::clone(&dir.scope), source, target: target.clone(), remote });
+            }
+            found.push((target, (!stays).then_some(stored)));
+        }
+        Ok(Visited { output: Some(found), children })
+    }
+}
+
+impl Dir {
+    async fn list(&self) -> Result<Vec<(OsString, Stored)>> {
+        let Some((tree, dir)) = &self.remote else {
+            let stored = |entry: fs::DirEntry| Ok((entry.file_name(), Stored::Local(Box::new(entry.metadata()?))));
+            return fs::read_dir(&self.target)?.map(|entry| stored(entry?)).collect();
+        };
+        let entries = tree.entries(*dir).await?.into_iter().map(|(name, attr)| {
+            let (dir, file_name) = (*dir, OsStr::from_bytes(name.as_bytes()).to_owned());
+            let delete =
+                if attr.kind == FileKind::Dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
+            (file_name, Stored::Remote { tree: tree.clone(), ino: attr.ino, delete })
+        });
+        Ok(entries.collect())
+    }
+}
+
+impl Stored {
+    fn is_dir(&self) -> bool {
+        match self {
+            Stored::Local(meta) => meta.is_dir(),
+            Stored::Remote { delete, .. } => matches!(delete, Delete::Rmdir { .. }),
+        }
+    }
+
+    async fn remove(&self, path: &Path) -> Result<()> {
+        let Stored::Remote { tree, delete, .. } = self else {
+            let removed = if self.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
+            return removed.with_context(|| format!("cannot delete {}", shown(path)));
+        };
+        match tree.call(path.as_os_str(), Op::Delete(delete.clone())).await {
+            Ok(_) | Err(RemoteError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}

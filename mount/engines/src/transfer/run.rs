@@ -1,0 +1,184 @@
+//! What one `put`, `get` or `cp` shares between its steps, and the listing of remote sources.
+
+use super::mirror::Mirror;
+use super::own_files::{self, Exclusions};
+use super::{Options, is_generated};
+use crate::remote::place::{is_link_target, may_link_to_share};
+use crate::remote::{Entry, RemoteError, Tree, pipeline};
+use crate::report::{Failures, Reporter};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use futures_util::StreamExt;
+use kfs_sys::text::{printable, shown};
+use proto::message::FileKind;
+use proto::{Ino, Name};
+use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+pub(super) const LOOP: &str = "it leads to a directory that contains it";
+
+pub(super) struct Run<'a> {
+    pub options: Options<'a>,
+    pub reporter: &'a dyn Reporter,
+    pub failures: Failures<'a>,
+    pub mirror: Mirror,
+}
+
+/// A source that the command names, and the files that must be skipped below it.
+pub(super) struct Scope {
+    pub top: PathBuf,
+    /// `None` if both ends are remote.
+    own: Option<Exclusions>,
+}
+
+impl Scope {
+    /// `local` is the local end of the transfer, if that is a tree.
+    pub fn new(top: impl Into<PathBuf>, local: Option<&Path>, options: Options<'_>) -> Rc<Scope> {
+        let own = local.map(|local| options.own_files.map(|files| files.below(local)).unwrap_or_default());
+        Rc::new(Scope { top: top.into(), own })
+    }
+
+    pub fn is_own_path(&self, source: &Path) -> bool {
+        self.own.as_ref().is_some_and(|own| own.has_path(self.below(source)))
+    }
+
+    pub fn is_own_file(&self, local: &Path, meta: &Metadata) -> bool {
+        self.own.as_ref().is_some_and(|own| own.has_file(meta) || own.has_copy(meta, || local.to_owned()))
+    }
+
+    pub fn below<'p>(&self, source: &'p Path) -> &'p Path {
+        source.strip_prefix(&self.top).unwrap_or(source)
+    }
+}
+
+/// A remote entry to copy.
+pub(super) struct Source {
+    pub entry: Entry,
+    /// Starts with the scope's top. The entry has another path if a symlink was followed.
+    pub path: PathBuf,
+    pub scope: Rc<Scope>,
+    /// The directories above, if symlinks are followed.
+    ancestors: Vec<Ino>,
+}
+
+impl Source {
+    pub fn named(entry: Entry, path: &OsStr) -> Source {
+        Source { entry, path: path.into(), scope: Scope::new(path, None, Options::default()), ancestors: Vec::new() }
+    }
+}
+
+impl<'a> Run<'a> {
+    pub fn new(options: Options<'a>, reporter: &'a dyn Reporter) -> Run<'a> {
+        Run { options, reporter, failures: Failures::new(reporter), mirror: Mirror::new(options.delete) }
+    }
+
+    /// Opens the remote sources that can be copied.
+    pub async fn open(&self, tree: &Tree, paths: &[OsString]) -> Result<Vec<Source>> {
+        let (mut entries, mut sources) = (std::pin::pin!(tree.open_all(paths)), Vec::new());
+        while let Some(entry) = entries.next().await {
+            let source = async { self.accept(entry?, paths.len()).await };
+            sources.extend(self.failures.check(source.await)?.flatten());
+        }
+        Ok(sources)
+    }
+
+    async fn accept(&self, entry: Entry, count: usize) -> Result<Option<Source>> {
+        let (path, name) = (entry.path.clone(), shown(&entry.path));
+        let entry = self.follow(entry).await;
+        if self.options.excludes_source(path.as_ref(), entry.as_ref().is_ok_and(Entry::is_dir), count, self.reporter) {
+            return Ok(None);
+        }
+        let entry = entry?;
+        match entry.attr.kind {
+            _ if self.options.recursive => {}
+            FileKind::File => {}
+            FileKind::Dir => bail!("{name} is a directory; -r copies directories"),
+            FileKind::Symlink => bail!(
+                "{name} is a symlink to {}; -L copies its target, and -r the link itself",
+                printable(&entry.tree.readlink(entry.attr.ino).await?)
+            ),
+            _ => bail!("{name} is not a file"),
+        }
+        Ok(self.is_copyable(&entry).then(|| Source::named(entry, &path)))
+    }
+
+    /// The entries to copy from a remote directory to `target`.
+    pub async fn children(&self, dir: &Source, target: &Path) -> Result<Vec<(Name, Source)>> {
+        let listed = dir.entry.children().await.with_context(|| format!("cannot list {}", shown(&dir.path)))?;
+        let own_ino = self.options.dereference.then_some(dir.entry.attr.ino);
+        let ancestors = Vec::from_iter(dir.ancestors.iter().copied().chain(own_ino));
+        let select = async |(name, entry): (Name, Entry)| {
+            let file_name = OsStr::from_bytes(name.as_bytes());
+            self.mirror.keep(|| target.join(file_name));
+            let (path, entry) = (dir.path.join(file_name), self.follow(entry).await);
+            let is_dir = entry.as_ref().is_ok_and(Entry::is_dir);
+            if self.options.excludes(&dir.scope.top, &path, is_dir) || !is_dir && is_generated(name.as_bytes()) {
+                return Ok(None);
+            }
+            let entry = entry?;
+            if dir.scope.is_own_path(&path) {
+                self.reporter.notice(own_files::notice(&path));
+                return Ok(None);
+            }
+            ensure!(!ancestors.contains(&entry.attr.ino), "cannot follow {}: {LOOP}", shown(&path));
+            let source = Source { entry, path, scope: Rc::clone(&dir.scope), ancestors: ancestors.clone() };
+            Ok(self.is_copyable(&source.entry).then_some((name, source)))
+        };
+        let children = self.each(listed, select).await?;
+        Ok(children.into_iter().flatten().collect())
+    }
+
+    async fn follow(&self, entry: Entry) -> Result<Entry> {
+        if !self.options.dereference {
+            return Ok(entry);
+        }
+        let context = format!("cannot follow {}", shown(&entry.path));
+        Box::pin(entry.follow()).await.context(context)
+    }
+
+    fn is_copyable(&self, entry: &Entry) -> bool {
+        let is_copyable = matches!(entry.attr.kind, FileKind::File | FileKind::Dir | FileKind::Symlink);
+        if !is_copyable {
+            self.skip_special(entry.path.as_ref());
+        }
+        is_copyable
+    }
+
+    pub fn skip_special(&self, source: &Path) {
+        self.reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(source)));
+    }
+
+    /// [`Mirror::displace`] for a remote source. A link to a share that cannot be entered does not displace its copy.
+    pub async fn displace(&self, Source { entry, .. }: &Source, target: &Path) -> Result<bool> {
+        let is_share = may_link_to_share(&entry.attr) && is_link_target(&entry.tree.readlink(entry.attr.ino).await?);
+        Ok(!is_share && self.mirror.displace(target))
+    }
+
+    /// Notes that a source has taken the target of an earlier one.
+    pub fn clash(&self, earlier: &Path, later: &Path) {
+        if earlier != later {
+            let [earlier, later] = [earlier, later].map(shown);
+            self.failures.add(anyhow!("skipped {earlier}: it and {later} have the same target; copy them separately"));
+        }
+    }
+
+    /// Runs a job for each path, many at once. Returns the results of those that succeed, in no order.
+    pub async fn each<P, T>(
+        &self,
+        paths: impl IntoIterator<Item = P>,
+        job: impl AsyncFn(P) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let checked = async |path| self.failures.check(job(path).await);
+        Ok(pipeline(paths.into_iter().map(&checked)).await?.into_iter().flatten().collect())
+    }
+
+    /// Call this once all files are copied. It names the listed paths that `source` lacks, and then applies `--delete`.
+    pub async fn complete(&self, source: &OsStr) -> Result<()> {
+        for path in self.options.files_from.iter().flat_map(|list| list.take_unseen()) {
+            self.failures.add(RemoteError::NotFound { path: shown(Path::new(source).join(path)) }.into());
+        }
+        Box::pin(self.mirror.delete(self)).await
+    }
+}

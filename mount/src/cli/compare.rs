@@ -1,0 +1,91 @@
+//! `kfs compare`: a dry run of `put --update --delete`, with the output and the exit code of a comparison.
+
+use super::connection::{check_paths, with_uploads};
+use super::failure::Differences;
+use super::list::with_path;
+use super::own_files;
+use super::terminal::Terminal;
+use crate::location::spelling::{Intent, explain_missing};
+use anyhow::{Result, ensure};
+use kfs_client::connect::{Access, load_config};
+use kfs_engines::transfer::exclude::Pattern;
+use kfs_engines::transfer::{self, Action, Change, Options, TargetMode};
+use kfs_sys::text::shown;
+use proto::outln;
+use proto::print::PrintError;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::slice::from_ref;
+
+#[derive(clap::Args)]
+pub(super) struct CompareArgs {
+    #[command(flatten)]
+    access: Access,
+    /// Compare what local symlinks lead to, instead of the links.
+    #[arg(short = 'L', long)]
+    dereference: bool,
+    /// Skip files and directories that match, on both sides. Can be repeated.
+    #[arg(long, value_name = "GLOB")]
+    exclude: Vec<Pattern>,
+    /// Print one JSON object per line.
+    #[arg(long)]
+    json: bool,
+    /// A local file or directory.
+    local: PathBuf,
+    /// The remote file or directory.
+    remote: OsString,
+}
+
+pub(super) fn run(args: &CompareArgs) -> Result<()> {
+    let (config, is_dir) = (load_config(&args.access.options())?, args.local.is_dir());
+    ensure!(
+        is_dir || args.local.is_file() || !args.local.exists(),
+        "{} is not a file or directory",
+        shown(&args.local)
+    );
+    let (own_files, found) = (own_files::list(Some(&config)), RefCell::new(BTreeMap::new()));
+    let note = |Change { action, path, .. }: Change<'_>| {
+        let below = path.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
+        found.borrow_mut().insert(below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned(), action);
+    };
+    let options = Options {
+        recursive: is_dir,
+        update: true,
+        delete: true,
+        dry_run: true,
+        target: if is_dir { TargetMode::Exact } else { TargetMode::Auto },
+        dereference: args.dereference,
+        exclude: &args.exclude,
+        own_files: Some(&own_files),
+        on_change: Some(&note),
+        ..Options::default()
+    };
+    // The slash follows a symlink to the directory.
+    let local = if is_dir { args.local.join("") } else { Path::new(".").join(&args.local) };
+    let compared = with_uploads(&config, async |home, uploaders| {
+        check_paths(home, from_ref(&args.remote), Intent::Read).await?;
+        home.open(&args.remote).await?;
+        transfer::put(home, uploaders, &[local.into()], &args.remote, options, &Terminal::new(true)).await
+    });
+    let printed = found.borrow().iter().try_for_each(|(path, action)| print(path, *action, args.json));
+    compared.map_err(|error| explain_missing(error, from_ref(&args.remote)))?;
+    if let Err(error @ PrintError::Failed(_)) = printed {
+        return Err(error.into());
+    }
+    ensure!(found.borrow().is_empty(), Differences);
+    Ok(())
+}
+
+fn print(path: &Path, action: Action, is_json: bool) -> Result<(), PrintError> {
+    let status = match action {
+        Action::Create => "local-only",
+        Action::Replace => "differs",
+        Action::Delete => "remote-only",
+    };
+    match is_json {
+        true => outln!("{}", with_path(serde_json::json!({ "status": status }), path.as_os_str())),
+        false => outln!("{status}\t{}", shown(path)),
+    }
+}

@@ -1,0 +1,252 @@
+//! `kfs find`: prints the paths that pass all tests, in the order of a depth-first walk by name.
+
+use super::failure::Usage;
+use super::list::{to_json, with_path};
+use super::terminal::Terminal;
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use futures_util::StreamExt;
+use indicatif::ProgressBar;
+use kfs_client::connect::Access;
+use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_generated, walk};
+use kfs_engines::report::Failures;
+use kfs_sys::text::shown;
+use proto::Time;
+use proto::message::FileKind;
+use proto::print::PrintError;
+use std::cmp::Ordering;
+use std::ffi::{CString, OsStr, OsString};
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+#[derive(clap::Args)]
+#[command(after_help = "As in find(1), the tests may start with one dash, and N may be +N for more or -N for less.")]
+pub(super) struct FindArgs {
+    #[command(flatten)]
+    pub access: Access,
+    /// The last name matches GLOB.
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
+    name: Vec<OsString>,
+    /// The whole path matches GLOB, whose wildcards also match slashes.
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
+    path: Vec<OsString>,
+    /// The type is one of these: f (file), d (directory), l (symlink), p, s, c or b. Separate them with commas.
+    #[arg(long = "type", value_name = "TYPE", value_delimiter = ',', value_parser = parse_kind, action = clap::ArgAction::Set)]
+    kinds: Vec<FileKind>,
+    /// The size, rounded up to the unit, is N. The units are c (bytes), b (512 bytes, the default), k, M and G.
+    #[arg(long, value_name = "N[UNIT]", allow_hyphen_values = true, value_parser = parse_size)]
+    size: Vec<(Number, u64)>,
+    /// The last modification was N whole days ago.
+    #[arg(long, value_name = "N", allow_hyphen_values = true)]
+    mtime: Vec<Number>,
+    /// The last modification was N minutes ago.
+    #[arg(long, value_name = "N", allow_hyphen_values = true)]
+    mmin: Vec<Number>,
+    /// The last modification was after that of this remote file.
+    #[arg(long, value_name = "PATH")]
+    newer: Option<OsString>,
+    /// It is an empty file or directory.
+    #[arg(long)]
+    empty: bool,
+    /// Descend at most this many levels.
+    #[arg(long, value_name = "LEVELS")]
+    maxdepth: Option<usize>,
+    /// Print nothing above this level. 1 omits the starting points.
+    #[arg(long, value_name = "LEVELS")]
+    mindepth: Option<usize>,
+    #[arg(long = "print", hide = true)]
+    _print: bool,
+    /// End each path with NUL, and do not escape it.
+    #[arg(long, conflicts_with = "json")]
+    print0: bool,
+    /// Print one JSON object per line.
+    #[arg(long)]
+    json: bool,
+    /// Remote starting points or patterns. `.` is the root.
+    #[arg(default_value = ".")]
+    paths: Vec<OsString>,
+}
+
+/// `N`, `+N` or `-N`: how a value must compare with the number.
+#[derive(Clone, Copy)]
+struct Number(Ordering, i128);
+
+/// Gives the tests of a `find` command the second dash that clap needs.
+pub(super) fn with_long_flags(mut words: Vec<OsString>) -> Vec<OsString> {
+    if words.get(1).is_some_and(|command| command == "find") {
+        let command = FindArgs::augment_args(clap::Command::new("find"));
+        let mut rest = words.iter_mut().skip(2).take_while(|word| *word != "--");
+        while let Some(word) = rest.next() {
+            let name = word.to_str().and_then(|word| word.strip_prefix("--").or(word.strip_prefix('-')));
+            // In find(1), this is a test and not a login.
+            let name = name.filter(|name| *name != "user");
+            let Some(flag) = command.get_arguments().find(|flag| name.is_some() && flag.get_long() == name) else {
+                continue;
+            };
+            *word = format!("--{}", name.unwrap_or_default()).into();
+            if flag.get_action().takes_values() {
+                rest.next();
+            }
+        }
+    }
+    words
+}
+
+impl FindArgs {
+    /// Refuses operators, because a `!` that passed for a path would select the opposite files.
+    pub fn paths(&self) -> Result<&[OsString]> {
+        let has_operator = self.paths.iter().any(|path| matches!(path.as_bytes(), b"!" | b"(" | b")" | b","));
+        ensure!(!has_operator, Usage("`kfs find` has no operators such as ! and (; filter its output instead"));
+        ensure!(self.paths.iter().all(|path| !path.is_empty()), Usage("a path is empty; name a file or directory"));
+        Ok(&self.paths)
+    }
+
+    pub async fn search(&self, tree: &Tree, paths: &[OsString]) -> Result<()> {
+        let newer = if let Some(path) = &self.newer { Some(tree.open(path).await?.attr.mtime) } else { None };
+        let (terminal, now) = (Terminal::default(), chrono::Utc::now().timestamp_nanos_opt().unwrap_or(i64::MAX));
+        let (failures, mut roots, mut entries) =
+            (&Failures::new(&terminal), Vec::new(), std::pin::pin!(tree.open_all(paths)));
+        while let Some(entry) = entries.next().await {
+            roots.extend(failures.check(entry)?.map(|entry| (entry, 0)));
+        }
+        let visit = |(entry, depth): (Entry, usize)| async move {
+            let descends = self.maxdepth.is_none_or(|max| depth < max);
+            let is_listed = entry.is_dir() && (descends || self.empty);
+            let listed = match if is_listed { entry.children().await } else { Ok(Vec::new()) } {
+                // It was removed after it was found.
+                Err(error) if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) => None,
+                listed => failures.check(listed.with_context(|| format!("cannot list {}", shown(&entry.path))))?,
+            };
+            let Some(mut children) = listed else { return anyhow::Ok(Visited::leaf(None)) };
+            let is_empty =
+                entry.is_dir() && children.is_empty() || (entry.attr.kind, entry.attr.size) == (FileKind::File, 0);
+            let is_match = (is_empty || !self.empty)
+                && self.mindepth.is_none_or(|min| depth >= min)
+                && newer.is_none_or(|time| entry.attr.mtime > time)
+                && self.accepts(&entry, now.into());
+            children.retain(|(name, _)| descends && !is_generated(name.as_bytes()));
+            children.sort_by(|(a, _), (b, _)| a.as_bytes().cmp(b.as_bytes()));
+            let children = children.into_iter().map(|(_, child)| (child, depth + 1)).collect();
+            Ok(Visited { output: is_match.then(|| self.format(&entry)), children })
+        };
+        let emit = |line: Vec<u8>| Ok(std::io::stdout().write_all(&line).map_err(PrintError::from)?);
+        walk(roots, &ProgressBar::hidden(), visit, emit).await?;
+        std::io::stdout().flush().map_err(PrintError::from)?;
+        failures.finish()
+    }
+
+    fn accepts(&self, Entry { path, attr, .. }: &Entry, now_nanos: i128) -> bool {
+        self.name.iter().all(|glob| is_match(glob, last_name(path)))
+            && self.path.iter().all(|glob| is_match(glob, path))
+            && (self.kinds.is_empty() || self.kinds.contains(&attr.kind))
+            && self.size.iter().all(|(number, unit)| number.accepts(attr.size.div_ceil(*unit).into()))
+            && self.mtime.iter().all(|number| number.accepts_days(age_nanos(attr.mtime, now_nanos)))
+            && self.mmin.iter().all(|number| number.accepts_minutes(age_nanos(attr.mtime, now_nanos)))
+    }
+
+    fn format(&self, Entry { path, attr, .. }: &Entry) -> Vec<u8> {
+        match self {
+            FindArgs { print0: true, .. } => [path.as_bytes(), b"\0"].concat(),
+            FindArgs { json: true, .. } => {
+                format!("{}\n", with_path(to_json(last_name(path).as_bytes(), attr), path)).into()
+            }
+            _ => format!("{}\n", shown(path)).into(),
+        }
+    }
+}
+
+impl Number {
+    const MINUTE_NANOS: i128 = 60_000_000_000;
+
+    fn accepts(self, value: i128) -> bool {
+        value.cmp(&self.1) == self.0
+    }
+
+    fn accepts_days(self, age_nanos: i128) -> bool {
+        self.accepts(age_nanos.div_euclid(24 * 60 * Number::MINUTE_NANOS))
+    }
+
+    /// GNU find rounds minutes up, except for `-N`.
+    fn accepts_minutes(self, age_nanos: i128) -> bool {
+        let rounding = if self.0.is_lt() { 0 } else { Number::MINUTE_NANOS - 1 };
+        self.accepts((age_nanos + rounding).div_euclid(Number::MINUTE_NANOS))
+    }
+}
+
+impl std::str::FromStr for Number {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Number> {
+        let (order, digits) = match text.split_at_checked(1) {
+            Some(("+", digits)) => (Ordering::Greater, digits),
+            Some(("-", digits)) => (Ordering::Less, digits),
+            _ => (Ordering::Equal, text),
+        };
+        Ok(Number(order, digits.parse::<u64>().ok().context("write a whole number, such as 7, +7 or -7")?.into()))
+    }
+}
+
+fn parse_size(text: &str) -> Result<(Number, u64)> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit = match &text[number.len()..] {
+        "c" => 1,
+        "" | "b" => 512,
+        "k" => 1 << 10,
+        "M" => 1 << 20,
+        "G" => 1 << 30,
+        _ => bail!("the units are c, b, k, M and G"),
+    };
+    Ok((number.parse()?, unit))
+}
+
+fn parse_kind(letter: &str) -> Result<FileKind> {
+    Ok(match letter {
+        "f" => FileKind::File,
+        "d" => FileKind::Dir,
+        "l" => FileKind::Symlink,
+        "p" => FileKind::Fifo,
+        "s" => FileKind::Socket,
+        "c" => FileKind::CharDevice,
+        "b" => FileKind::BlockDevice,
+        _ => bail!("the types are f, d, l, p, s, c and b"),
+    })
+}
+
+fn age_nanos(time: Time, now_nanos: i128) -> i128 {
+    now_nanos - i128::from(time.secs) * 1_000_000_000 - i128::from(time.nanos)
+}
+
+fn last_name(path: &OsStr) -> &OsStr {
+    Path::new(path).file_name().unwrap_or(path)
+}
+
+/// Matches as find(1) does: wildcards match dots and slashes, and braces are literal.
+fn is_match(glob: &OsStr, text: &OsStr) -> bool {
+    let (Ok(glob), Ok(text)) = (CString::new(glob.as_bytes()), CString::new(text.as_bytes())) else { return false };
+    // SAFETY: both are C strings that outlive the call.
+    unsafe { libc::fnmatch(glob.as_ptr(), text.as_ptr(), 0) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_flags_get_a_second_dash() {
+        let words = |line: &str| Vec::from_iter(line.split(' ').map(OsString::from));
+        assert_eq!(
+            with_long_flags(words("kfs find / -name -empty -size -1k -empty -user -- -type")),
+            words("kfs find / --name -empty --size -1k --empty -user -- -type")
+        );
+        assert_eq!(with_long_flags(words("kfs ls -name")), words("kfs ls -name"));
+    }
+
+    #[test]
+    fn ages_are_rounded_as_by_find() {
+        let numbers = ["-1", "1", "+1", "-2", "2"].map(|text| text.parse::<Number>().unwrap());
+        let age = 3 * Number::MINUTE_NANOS / 2;
+        assert_eq!(numbers.map(|number| number.accepts_minutes(age)), [false, false, true, true, true]);
+        assert_eq!(numbers.map(|number| number.accepts_days(24 * 60 * age)), [false, true, false, true, false]);
+    }
+}

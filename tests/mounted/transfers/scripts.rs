@@ -1,0 +1,49 @@
+//! What scripts rely on; `scripts.sh` has the steps.
+
+use super::follow;
+
+#[test]
+fn a_changing_source_is_published_whole_or_not_at_all() {
+    follow("changing");
+}
+
+#[test]
+fn descriptors_and_fifos_are_streamed_and_never_replaced() {
+    follow("streams");
+}
+
+#[test]
+fn commands_continue_and_name_each_failed_path() {
+    follow("continuing");
+}
+
+#[test]
+fn parallel_jobs_lose_no_file_in_a_new_directory() {
+    follow("parallel");
+}
+
+#[test]
+fn all_three_commands_preview_and_mirror_a_tree() {
+    follow("mirror");
+}
+
+#[test]
+fn lists_and_symlinks_select_what_is_copied() {
+    follow("selection");
+}
+
+#[test]
+fn find_ls_and_cat_agree_with_their_namesakes() {
+    follow("queries");
+}
+
+#[test]
+fn failures_have_their_own_exit_codes_and_json_kinds() {
+    follow("exit_codes");
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to replace the user database")]
+fn a_job_logs_in_without_home_or_with_a_credential_from_root() {
+    follow("unattended");
+}

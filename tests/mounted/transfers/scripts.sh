@@ -1,0 +1,296 @@
+# shellcheck shell=bash
+# The steps of scripts.rs. They use the helpers of ../transfers.sh.
+exits() {
+    local code=0
+    "${@:2}" >out 2>log || code=$?
+    cat log
+    same "$code" "$1"
+}
+# Makes each file, with its path as its content.
+files() { for file; do mkdir -p "$(dirname "$file")" && echo "$file" >"$file"; done; }
+# Root may read every directory, unless it gives that up.
+limited() {
+    local drop=()
+    ((EUID != 0)) || drop=(setpriv '--bounding-set=-dac_override,-dac_read_search')
+    "${drop[@]}" kfs "$@" --credential "$credential"
+}
+# Runs put, get or cp from the local tree src to the tree $1, through a remote copy where the command needs one.
+transfer() {
+    case $1 in
+    put) k put "${@:2}" src /put ;;
+    get) k get "${@:2}" /src get ;;
+    cp) k cp "${@:2}" /src /cp ;;
+    esac
+}
+result() { if [[ $1 = get ]]; then names get; else fetch "/$1"; fi; }
+publish() { k rm -rf /src && k put -r src /src; }
+
+test_changing() {
+    echo old | k put - /rewritten
+    for file in rewritten growing; do noise 1100K >$file; done
+    cp growing start
+    start put --bwlimit 300K rewritten growing /
+    has_read() { [[ $(grep -hx 'pos:.[1-9][0-9]*' /proc/$!/fdinfo/* | wc -l) -ge 2 ]]; }
+    soon has_read
+    noise 1100K 1<>rewritten
+    echo more >>growing
+    if wait $!; then exit 1; fi
+    grep 'rewritten changed during the upload' log
+    same "$(k cat /rewritten)" old
+    k cat /growing | cmp - start
+}
+
+test_streams() {
+    echo one | k put /dev/stdin /one
+    k put -r <(echo two) /two
+    fails 'specify a target file name' k put <(echo nameless) /
+    mkfifo fifo
+    echo three >fifo &
+    k put fifo /
+    k get /one /two /fifo fifo &
+    same "$(xargs <fifo)" 'one two three'
+    wait $!
+    test -p fifo
+
+    ln -s /proc/self/fd/1 stdout
+    {
+        echo before
+        k get /one stdout
+        k get -rv /two stdout
+        k shell <<<'DOWNLOAD fifo /dev/fd/5' 5>&1 >out
+        echo after
+    } >all
+    same "$(xargs <all) $(readlink stdout)" 'before one two three after /proc/self/fd/1'
+    # kfs has descriptors of its own under these numbers.
+    for fd in 4 9; do fails 'Bad file descriptor' k get /one /dev/fd/$fd 4>&- 9>&-; done
+    noise 300K | k put - /large
+    head -c 1 fifo >out &
+    fails 'its reader has closed it' k get /large fifo
+
+    ln -s later dangling
+    k get /one dangling
+    same "$(readlink dangling) $(cat later)" 'later one'
+}
+
+test_continuing() {
+    files disk/{a,z}/f disk/secret first last other/last
+    mkdir -m 0 disk/{lost,b}
+    chmod 0 disk/secret
+    exits 1 limited put -r absent disk gone last /t/
+    for path in absent disk/lost disk/b disk/secret gone; do grep "cannot read $path:" log; done
+    rmdir disk/{lost,b}
+    same "$(fetch /t)" 'disk/a/f disk/z/f last'
+    k put first /t
+
+    continues() { exits 1 k "$@" && grep -q '/x1' log && grep -q '/x2' log; }
+    for command in cat stat ls du find; do
+        continues $command /x1 /t/first /x2 /t/last
+        grep first out && grep last out || exit 1
+    done
+    continues get /x1 /t/first /x2 /t/last down/
+    continues cp /x1 /t/first /x2 /t/last /copy/
+    continues mkdir /x1/a /x2/a /moved
+    continues mv /x1 /copy/first /x2 /copy/last /moved/
+    same "$(names down), $(fetch /moved)" 'first last, first last'
+    continues rm /x1 /moved/first /x2 /moved/last
+    continues undelete /x1 /moved/first /x2
+    same "$(k ls /moved)" first
+
+    fails 'have the same target' k put last other/last /copy
+    fails 'would replace an earlier source' k mv -t /moved/new /t/last /copy/last
+    same "$(k cat /moved/new/last /copy/last | xargs)" 'last other/last'
+    fails 'no such directory' k mv /t/first /copy/last /absent/
+}
+
+test_parallel() {
+    files {north,south,east,west}/sales
+    k put -r -t /sites north south east west
+    for site in north south east west; do
+        k put -r $site /day/ &
+        jobs+=($!)
+        k get -r /sites/$site day/ &
+        jobs+=($!)
+    done
+    for job in "${jobs[@]}"; do wait "$job"; done
+    k get -r /day back
+    for dir in day back; do
+        same "$(find $dir -type f -exec cat {} + | sort | xargs)" 'east/sales north/sales south/sales west/sales'
+    done
+    k get -r -t one/deep /sites/north
+    k cp -r -t /one/deep /sites/north
+    same "$(names one), $(fetch /one)" 'deep/north/sales, deep/north/sales'
+}
+
+test_mirror() {
+    files src/{same,old,was-file,was-dir/f,gone/deep/f,gone/keep.log,sub/old}
+    publish
+    for command in put get cp; do
+        transfer $command -r --dry-run | grep -x ".*$command/gone/deep/f"
+        fails 'no such' k stat /$command
+        test ! -e $command
+        transfer $command -rv | grep -x ".*$command/gone/"
+    done
+    before=$(names src)
+    rm -r src/{old,was-file,was-dir,gone,sub/old}
+    files src/{new,was-file/f,was-dir}
+    touch -d @1000 src/sub
+    k rm -r /src
+    k put -rp src /src
+
+    exits 1 k compare src /put
+    same "$(grep -v gone/ out | xargs)" "remote-only gone local-only new remote-only old remote-only sub/old \
+differs was-dir remote-only was-dir/f differs was-file"
+    mkdir -m 0 src/closed
+    fails 'nothing was deleted' limited put -rT --delete --exclude new src /put
+    exits 2 limited compare src /put
+    rmdir src/closed
+    k rm -r /put/closed
+    fails 'nothing was deleted' k get -r --delete /absent /src/sub get
+    fails 'name both' k put -r --delete src
+    fails 'is empty' k put -rT --delete src ''
+
+    for command in put get cp; do
+        transfer $command -rT --delete --exclude '*.log' --dry-run | grep ^deleting | sort >planned
+        same "$(result $command)" "$before"
+        transfer $command -rTpv --delete --exclude '*.log' | grep ^deleting | sort | diff - planned
+        same "$(result $command)" 'gone/keep.log new same was-dir was-file/f'
+    done
+    same "$(stat -c %Y get/sub) $(k find /put/sub /cp/sub -mtime +1000 | xargs)" '1000 /put/sub /cp/sub'
+    exits 0 k compare --exclude gone src /put
+    tamper src/same S
+    exits 1 k compare --json src/same /put
+    grep '"path":"same".*"status":"differs"' out
+    exits 2 k compare src /absent
+    same "$(k cat --at now /put/same) $(k ls --deleted /put/sub)" 'src/same old'
+
+    # Neither a source nor the command's credential counts as an extra file.
+    k cp -rT --delete /cp/was-file /cp
+    same "$(fetch /cp)" 'f was-file/f'
+    cp credential get/secret
+    k get -rT --delete /cp get
+    same "$(names get)" 'f secret was-file/f'
+}
+
+test_selection() {
+    files src/{a,b,dir/f,dir/g,$'odd\nname',tree/deep/f} outside
+    publish
+    for command in put get cp; do
+        printf '%s\0' ./a /dir/f $'odd\nname' tree absent | fails src/absent transfer $command -0 --files-from -
+        same "$(result $command)" 'a dir/f name odd'
+        transfer $command -r --files-from <(echo tree)
+        same "$(result $command)" 'a dir/f name odd tree/deep/f'
+    done
+
+    rm -r src get
+    k rm -r /put /cp
+    files src/dir/f
+    ln -s dir src/alias
+    ln -s ../alias/./f src/dir/up
+    ln -s .. src/dir/loop
+    ln -s absent src/dangling
+    publish
+    for command in put get cp; do
+        fails 'dir/loop: it leads to a directory that contains it' transfer $command -rL
+        grep dangling log
+        same "$(result $command)" 'alias/f alias/up dir/f dir/up'
+    done
+    same "$(cat get/alias/up) $(find get -type l)" 'src/dir/f '
+    k put -r src/alias /link 2>&1 | grep 'only the link'
+    mkdir escapes
+    ln -s ../credential escapes/secret
+    k put -rL escapes / 2>&1 | grep 'skipped escapes/secret'
+
+    # A member could plant this link, and wait for the owner to copy through it.
+    k put outside /
+    ln -s ../outside escapes/private
+    k put -r --exclude secret escapes /
+    k get -L /escapes/private copy
+    kfs-server user add transfer-member --data "$DATA" --password-file <(echo unstretched test password)
+    k share /escapes transfer-member
+    fails 'leads out of its home or share' k cp -L /escapes/private /escapes/copy
+}
+
+test_queries() {
+    files t/{.hidden,a.csv,'r[1].csv',r1.csv,sub/b.csv,sub/deep/$'c\n.csv'}
+    mkdir t/none
+    noise 1500K >t/large
+    truncate -s 3M t/large
+    echo end >>t/large
+    : >t/zero
+    ln -s a.csv t/link
+    touch -d '40 days ago' t/a.csv
+    touch -d '36 hours ago' t/sub/b.csv
+    touch -d '150 minutes ago' t/r1.csv
+    k put -rp t /
+    set -f
+    while read -ra tests; do
+        cmp <(find t "${tests[@]}" -print0 | sort -z) <(k find t "${tests[@]}" -print0 | sort -z)
+    done <<'END'
+-name *.csv -name [a-c]*
+-name *hidden
+-path t/sub*.csv
+-type d,l -maxdepth 1 -mindepth 1
+-type f -size -1k
+-type f -size 1
+-type f -size +3M
+-mtime +30
+-mtime 1
+-mmin +100 -mmin -200
+-newer t/sub/b.csv
+-empty -maxdepth 1
+END
+    set +f
+    exits 2 k find /t ! -name '*.csv'
+    k find /t -name b.csv --json | grep '"name":"b.csv".*"path":"/t/sub/b.csv"'
+    k ls --json '/t/su?' | grep '"name":"b.csv".*"path":"/t/sub/b.csv"'
+
+    same "$(k ls -tr /t | head -2 | xargs), $(k ls -S /t | head -1)" 'a.csv r1.csv, large'
+    same "$(k ls -t '/t/*.csv' | xargs)" '/t/r[1].csv /t/r1.csv /t/a.csv'
+    for range in 0:1 262140:10 1535990:20 2000000:2000000 9000000:1 5:0; do
+        k cat --offset "${range%:*}" --count "${range#*:}" /t/large >part
+        dd if=t/large iflag=skip_bytes,count_bytes skip="${range%:*}" count="${range#*:}" | cmp - part
+    done
+    same "$(k cat --offset -4 /t/large) $(k cat --offset -99 --count 3 /t/a.csv)" 'end t/a'
+
+    k find /t -type f -mtime +0 -print0 | xargs -0 kfs rm --credential "$credential" '/t/r[1].csv'
+    same "$(k find /t -name '?*.csv' -maxdepth 2) $(k cat '/t/r[1].csv')" '/t/r1.csv t/r1.csv'
+    fails 'no such file' k cat --no-glob '/t/r[1].csv'
+}
+
+test_exit_codes() {
+    noise 100K >file
+    exits 1 k stat /absent
+    exits 2 k put -T file
+    exits 2 k put --move file
+    exits 1 k stat --json /absent /gone
+    same "$(grep -c '^{"kind":"not_found","message":"/.*"}$' log)" 2
+
+    export KFS_DETAILED_EXIT_CODES=1
+    exits 3 k stat /absent /gone
+    exits 3 k put absent /
+    exits 3 k compare file /absent
+    exits 1 k cat /absent /
+    exits 1 kfs ls --credential absent
+    exits 4 kfs ls --brokers "$CLOSED_ADDRESS" --timeout 1s --json --credential credential
+    grep '^{"kind":"unavailable"' log
+    exits 5 kfs ls --user transfer-exit-codes --password-file <(echo unstretched test password, but wrong)
+
+    kfs-server user add transfer-reader --data "$DATA" --password-file <(echo unstretched test password) --credential reader
+    k mkdir /team
+    k share /team transfer-reader
+    exits 6 kfs put file /Shared/transfer-exit-codes/team --credential reader
+    kfs-server user quota transfer-exit-codes --data "$DATA" --bytes 1K
+    exits 7 k put file /
+    grep 'ask for a larger quota' log
+}
+
+test_unattended() {
+    mkdir home
+    echo "root:x:0:0::$PWD/home:/bin/sh" >passwd
+    echo 'unstretched test password' >password
+    kfs-server user add transfer-job --data "$DATA" --password-file password
+    HOME=$PWD/home kfs login "transfer-job@${SOURCE#*@}" --password-file password
+    unshare --mount sh -ec 'mount --bind passwd /etc/passwd; env -u HOME kfs mkdir /a; HOME= kfs stat /a'
+    chmod 440 credential
+    k ls /
+}
