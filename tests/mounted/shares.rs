@@ -79,7 +79,7 @@ fn two_users_push_to_one_repository_and_a_third_only_reads() {
         done
         fails 'permission denied' login kfs put - /$repo/new
         fails 'only gitowner' kfs share $repo gitwriter
-        test "$(kfs shares)" = "/$repo  read-only""#;
+        [[ "$(kfs shares)" = "/$repo  read-only  key "* ]]"#;
     reader.run(read, &[]);
 }
 

@@ -93,12 +93,26 @@ impl Account {
         // Check only a current member's key. A former member writes nothing, and another share may have the path by
         // now.
         if secret.is_none() && share.role.is_some() {
-            self.context.identity.trust.check_member_key(share, &newest).map_err(AccountError::keys)?;
+            self.check_key(share, &newest.fingerprint())?;
         }
         Ok(self.context.identity.keys.of_share(share, newest, secret))
     }
 
     pub fn share_secret(&self, share: &ShareInfo) -> Result<ShareSecret, AccountError> {
+        let secret = self.offered_secret(share)?;
+        self.check_key(share, &secret.fingerprint())?;
+        Ok(secret)
+    }
+
+    fn check_key(&self, share: &ShareInfo, fingerprint: &str) -> Result<(), AccountError> {
+        self.context
+            .identity
+            .trust
+            .check_key(share, fingerprint)
+            .map_err(|error| AccountError::Keys(format!("{error:#}")))
+    }
+
+    fn offered_secret(&self, share: &ShareInfo) -> Result<ShareSecret, AccountError> {
         if share.role != Some(Role::Owner) {
             return Err(AccountRefusal::NotOwner.into());
         }
@@ -111,20 +125,26 @@ impl Account {
         })
     }
 
-    /// Pins the key that the server offers for a share.
-    pub async fn accept_key(&self, share: NamespaceId) -> Result<(), AccountError> {
+    /// Pins the key that the server offers for a share, unless it differs from the `confirmed` fingerprint.
+    pub async fn accept_key(&self, share: NamespaceId, confirmed: Option<&str>) -> Result<(), AccountError> {
         let share = self.share(share).await?;
-        let key = match share.role {
-            Some(Role::Owner) => self.share_secret(&share)?.key(share.key_epoch).ok_or(AccountError::UNEXPECTED)?,
-            _ => self.member_key(&share)?,
+        let offered = match share.role {
+            Some(Role::Owner) => self.offered_secret(&share)?.fingerprint(),
+            _ => self.member_key(&share)?.fingerprint(),
         };
-        self.context.identity.trust.accept(&share, &key).map_err(|error| AccountError::Keys(format!("{error:#}")))?;
+        if confirmed.is_some_and(|confirmed| !confirmed.trim().eq_ignore_ascii_case(&offered)) {
+            return Err(AccountError::keys(
+                "the server's key for the share does not match --fingerprint; check it with the share's owner, then \
+                 tell your administrator",
+            ));
+        }
+        let accepted = self.context.identity.trust.accept(&share, &offered);
+        accepted.map_err(|error| AccountError::Keys(format!("{error:#}")))?;
         self.context.notify_share_change();
         Ok(())
     }
 
-    /// Verifies the identity and owner of each share in a reply, so that callers can trust the `owner_keys` that
-    /// remain.
+    /// Verifies the identity and owner of each share in a reply.
     fn verified(
         &self,
         request: &AccountRequest,
@@ -158,7 +178,7 @@ impl Account {
         let Some(entry) = share.owner_keys.as_ref().map(|keys| keys.entry.clone()) else { return };
         share.decode_owner();
         // Each use of a secret that cannot be decrypted fails with the same error.
-        let Ok(secret) = self.share_secret(share) else { return };
+        let Ok(secret) = self.offered_secret(share) else { return };
         if !trust.admit_secret(share, &secret, pair).inspect_err(|error| tracing::warn!("{error:#}")).unwrap_or(false) {
             (share.role, share.owner_keys, share.members) = (Some(Role::Writer), None, vec![entry]);
         }

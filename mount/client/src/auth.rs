@@ -8,6 +8,7 @@ mod trust;
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
 pub use known_keys::{KnownKeys, Subject, state_dir};
 pub use opaque::{LoggedIn, login, login_replies, try_login, try_login_with};
+pub use trust::{ShareKey, changed_key};
 
 use super::core::SessionLimits;
 use proto::chunk::SEALED_MAX_BYTES;

@@ -42,7 +42,7 @@ mod transfer;
 mod types;
 
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
-pub use auth::{KnownKeys, Subject, state_dir, try_login};
+pub use auth::{KnownKeys, ShareKey, Subject, changed_key, state_dir, try_login};
 pub use context::{RequestTimes, without_numbers};
 pub use core::RoundTrips;
 pub use journal::Links;

@@ -13,8 +13,9 @@ use kfs_engines::shares::members::{self, Grant};
 use kfs_engines::shares::{Resets, make_primary};
 use proto::keys::ShareSecret;
 use proto::message::{Member, Role, UserName};
-use proto::{Name, outln};
+use proto::{Name, NamespaceId, outln};
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
@@ -78,13 +79,14 @@ pub(super) struct ShareArgs {
     /// Make PATH the link that mounts with `share_dirs` show as the share's directory.
     #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint"])]
     primary: bool,
-    /// Trust the server's key for the share at PATH, after kfs has said that it cannot verify it.
-    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint", "primary"])]
+    /// Trust the server's key for the share at PATH, after kfs has said that it has changed or is unverified.
+    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary"])]
     accept: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
     #[arg(long)]
     name: Option<OsString>,
-    /// Require this key, as the user's `kfs shares --fingerprint` prints it.
+    /// Require this key, as the user's `kfs shares --fingerprint` prints it. With --accept: the share's key, as its
+    /// owner's `kfs shares` prints it.
     #[arg(long)]
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
@@ -104,9 +106,11 @@ pub(super) fn run(command: Command) -> Result<()> {
                 )?)
             })
         }
-        Command::Share(ShareArgs { access, path, accept: true, .. }) => {
+        Command::Share(ShareArgs { access, path, accept: true, fingerprint, .. }) => {
             connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                Ok(outln!("this machine trusts the key of {}", path_of(&members::accept(home, &paths[0]).await?))?)
+                let share = members::accept(home, &paths[0], fingerprint).await?;
+                outln!("this machine trusts the key of {}", path_of(&share))?;
+                show_key(home, share.namespace).await
             })
         }
         Command::Share(args) => share(args),
@@ -149,8 +153,21 @@ fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, .. }
             return Ok(outln!("{} (key {fingerprint}) now owns {path}; you remain a member", key.name)?);
         }
         let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default()).await?;
-        Ok(outln!("shared {} with {} ({role}, key {})", path_of(&share), grant.member, key.fingerprint())?)
+        outln!("shared {} with {} ({role}, key {})", path_of(&share), grant.member, key.fingerprint())?;
+        show_key(home, share.namespace).await
     })
+}
+
+/// Uses stderr, because scripts take the only fingerprint on stdout for the member's. The command has succeeded, so a
+/// failure is not reported.
+async fn show_key(home: &Tree, share: NamespaceId) -> Result<()> {
+    let shares = home.session.shares().await.unwrap_or_default();
+    if let Some(share) = shares.iter().find(|listed| listed.namespace == share)
+        && let Ok(key) = home.session.share_fingerprint(share).await
+    {
+        proto::errln!("kfs: the key of {} is {key}; `kfs shares` must print the same for each member", path_of(share));
+    }
+    Ok(())
 }
 
 async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>) -> Result<()> {
@@ -175,9 +192,14 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             kfs_sys::text::shown(path)
         );
     }
-    let resets = Resets::find(home, &shares).await?;
+    let (resets, mut problems) = (Resets::find(home, &shares).await?, BTreeSet::new());
     for share in &shares {
         let Some(role) = share.role else { continue };
+        // An unfinished share may be created again, so its key is not pinned here. A lock-out has its own advice.
+        let is_locked_out = role != Role::Owner && share.members.iter().any(|own| resets.is_locked_out(&own.user));
+        let key =
+            if share.is_committed && !is_locked_out { Some(home.session.share_fingerprint(share).await) } else { None };
+        let key = key.and_then(|key| key.map_err(|error| problems.insert(error.to_string())).ok());
         if as_json {
             let member = |Member { user, role, .. }: &Member| {
                 json!({
@@ -187,7 +209,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             };
             let object = json!({
                 "path": String::from_utf8_lossy(&share_path(share)), "owner": share.current_owner(), "access": role.to_string(),
-                "owner_removed": share.is_owner_removed,
+                "owner_removed": share.is_owner_removed, "fingerprint": key,
                 "complete": share.is_committed, "members": Vec::from_iter(share.members.iter().map(member)),
             });
             outln!("{object}")?;
@@ -200,13 +222,14 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             Some(owner) if role != Role::Owner => format!(" (owned by {owner})"),
             _ => String::new(),
         };
-        outln!("{}  {role}{owner}{note}", path_of(share))?;
+        let key = key.map_or_else(String::new, |key| format!("  key {key}"));
+        outln!("{}  {role}{owner}{note}{key}", path_of(share))?;
         for member in share.members.iter().filter(|_| role == Role::Owner) {
             let note = if resets.is_locked_out(&member.user) { "  (locked out)" } else { "" };
             outln!("  {:<16} {:<10} {}{note}", member.user.name.as_str(), member.role, member.user.fingerprint())?;
         }
     }
-    for advice in shares.iter().filter_map(members::unverified_transfer) {
+    for advice in shares.iter().filter_map(members::unverified_transfer).chain(problems) {
         proto::errln!("kfs: {advice}");
     }
     for repair in shares.iter().filter(|_| !as_json).flat_map(|share| resets.repairs(share)) {

@@ -1,5 +1,6 @@
 //! The remote namespaces of a folder: that of its root, and each share that a link below the root leads to.
 
+mod keys;
 mod links;
 
 use super::events::{Events, follow_feed};
@@ -12,6 +13,7 @@ use super::retry::Busy;
 use super::state::{Note, State};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use keys::ShareKeys;
 use kfs_client::Client;
 use kfs_engines::history::renames::path_of;
 use kfs_engines::remote::place::{Place, is_visible, link_target, locate, share_path};
@@ -41,6 +43,7 @@ pub struct Namespace {
 pub struct Namespaces {
     pub top: Namespace,
     pub links: Links,
+    keys: ShareKeys,
     shares: BTreeMap<NamespaceId, Namespace>,
     /// Each share is synced at one path only. Otherwise, deleting its second local copy would delete both.
     entrances: BTreeMap<NamespaceId, RelPath>,
@@ -60,7 +63,7 @@ pub enum Entrance {
         is_new: bool,
     },
     Closed(&'static str),
-    /// The user is a member, but cannot decrypt the share's key.
+    /// The user is a member, but the share's key has changed or cannot be decrypted.
     Locked(anyhow::Error),
 }
 
@@ -72,6 +75,8 @@ impl Namespaces {
         state: &mut State,
         events: Option<Arc<Events>>,
     ) -> Result<Namespaces> {
+        let mut keys = ShareKeys::load(state)?;
+        keys.check(&remote.client)?;
         let mut top = Namespace::new(Tree::clone(remote), &pairing.tag);
         if let Some(events) = events.clone() {
             top.follow(remote.feed_path(&pairing.remote)?, RelPath::default(), &events).await?;
@@ -85,6 +90,7 @@ impl Namespaces {
         Ok(Namespaces {
             top,
             links: Links::load(state)?,
+            keys,
             shares: BTreeMap::new(),
             entrances: state.load(Note::Entrances)?,
             has_new_entrance: false,
@@ -146,6 +152,9 @@ impl Namespaces {
                 return Ok(Entrance::Locked(error.into()));
             }
             let mut namespace = Namespace::new(self.top.tree.in_share(id, 0).await?, &self.tag);
+            if let Err(error) = self.keys.check(&namespace.client) {
+                return Ok(Entrance::Locked(error));
+            }
             namespace.is_read_only = share.role.is_some_and(|role| !role.can_write());
             if let Some(events) = &self.events {
                 namespace.follow(Bytes::new(), path.clone(), events).await?;
@@ -215,6 +224,7 @@ impl Namespaces {
             state.store(Note::Entrances, &self.entrances)?;
             self.has_new_entrance = false;
         }
+        self.keys.save(state)?;
         self.links.save(state)
     }
 

@@ -21,6 +21,7 @@ mod offline_shares;
 mod private_files;
 mod remote;
 mod script;
+mod share_keys;
 mod shrink;
 mod trace;
 mod tree_commands;

@@ -120,7 +120,8 @@ pub async fn prepare<'a>(
 
 /// Whether `new` has replaced the directory `old` because that, or one above it, was shared.
 async fn is_shared_as(home: &Remote, old: Option<Ino>, new: Option<&Attr>) -> Result<bool> {
-    let Some((old, new)) = old.zip(new) else { return Ok(false) };
+    // Shares do not nest, so only a server that lies names a directory of one share as the origin of another.
+    let Some((old, new)) = old.filter(|old| !old.namespace().is_share()).zip(new) else { return Ok(false) };
     Ok(home.client.shares().await?.iter().any(|share| is_shared_copy(share, old, new)))
 }
 

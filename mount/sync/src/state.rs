@@ -72,6 +72,7 @@ pub enum Note {
     WatchedMoves = 15,
     Secrets = 20,
     WithheldCauses = 21,
+    ShareKeys = 31,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

@@ -24,7 +24,7 @@ fn a_transfer_keeps_files_history_locks_and_paths() {
 
     admin("user quota taker --bytes 5").finish().unwrap();
     old.fails("share /s/team --transfer taker", "does not fit the new owner's quota");
-    assert!(old.output("shares").starts_with("/Shared/giver/team  owner\n"));
+    assert!(old.output("shares").starts_with("/Shared/giver/team  owner  key "));
     admin("user quota taker --bytes 1M").finish().unwrap();
     for _ in 0..2 {
         log.write_all(b"more\n").unwrap();
@@ -40,7 +40,7 @@ fn a_transfer_keeps_files_history_locks_and_paths() {
         "cd Shared/giver/team; grep first .kfs-history/before/plan; kfs snapshot delete before; kfs share . giver",
         &[],
     );
-    assert_eq!(old.output("shares"), "/Shared/giver/team  read-only (owned by taker)\n");
+    assert!(old.output("shares").starts_with("/Shared/giver/team  read-only (owned by taker)  key "));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn a_share_outlives_its_owner_until_the_administrator_deletes_it() {
     with_recovery("share transfer /Shared/founder/team heir").finish().unwrap();
     fs::remove_file(heir.home.join("cred")).unwrap();
     let reset = with_recovery("user passwd heir --password-file -").arg("--credential").arg(heir.home.join("cred"));
-    reset.input("another password\n").finish().unwrap();
+    assert!(reset.input("another password\n").finish().unwrap().stderr.contains("  /Shared/founder/team ("));
     assert_eq!(heir.output("get /Shared/founder/team/file -"), "work\n");
 
     assert!(admin("share delete /Shared/founder/team").refused(1).unwrap().contains("--yes"));

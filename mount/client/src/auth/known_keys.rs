@@ -20,6 +20,12 @@ pub enum Subject<'a> {
     User(&'a UserName),
     /// A share is identified by its path, because the server chooses its number.
     Share(&'a ShareInfo),
+    /// Stands in for `Share` while the proof of a transfer is missing.
+    UnprovenShare(&'a ShareInfo),
+    /// A share's key that the user has vouched for, or made.
+    AcceptedShare(&'a ShareInfo),
+    /// The [`path_fingerprint`] of the share whose key has this fingerprint.
+    PathOfKey(&'a str),
     /// Present once this machine has listed the user's shares, and so has pinned those received before.
     FirstListing,
 }
@@ -59,15 +65,32 @@ impl KnownKeys {
         write().inspect_err(|_| drop(fs::remove_file(&partial))).with_context(|| format!("cannot write {path:?}"))
     }
 
-    /// The file of a subject's pin. Names cannot collide, because no user name starts with a dot.
     pub fn file(&self, subject: Subject) -> PathBuf {
-        self.dir.join(match subject {
+        self.dir.join(subject.file_name())
+    }
+}
+
+impl Subject<'_> {
+    /// Names cannot collide, because no user name starts with a dot.
+    pub(super) fn file_name(self) -> String {
+        let of_share =
+            |kind, share: &ShareInfo| format!(".{kind}-{}-{}", share.owner, blake3::hash(share.name.as_bytes()));
+        match self {
             Subject::Home => ".home".to_owned(),
             Subject::User(name) => name.to_string(),
-            Subject::Share(share) => format!(".share-{}-{}", share.owner, blake3::hash(share.name.as_bytes())),
+            Subject::Share(share) => of_share("share", share),
+            Subject::UnprovenShare(share) => of_share("unproven", share),
+            Subject::AcceptedShare(share) => of_share("accepted", share),
+            Subject::PathOfKey(fingerprint) => format!(".key-{fingerprint}"),
             Subject::FirstListing => ".listed".to_owned(),
-        })
+        }
     }
+}
+
+/// A hash of the share's path, in the form of a pin.
+pub(super) fn path_fingerprint(share: &ShareInfo) -> String {
+    let hex = blake3::hash(Subject::Share(share).file_name().as_bytes()).to_hex();
+    Vec::from_iter((0..4).map(|group| &hex[group * 8..][..8])).join("-")
 }
 
 /// Holds journals and pins: `$XDG_STATE_HOME/kfs`, or else `/var/lib/kfs` for root and `~/.local/state/kfs` for others.

@@ -2,7 +2,7 @@
 
 use crate::Client;
 use crate::account::Retry;
-use crate::auth::ContentKeys;
+use crate::auth::{ContentKeys, ShareKey};
 use crate::connection::Connection;
 use crate::types::{AccountError, ClientConfig, ExtensionError, JournalConfig};
 use proto::keys::ShareSecret;
@@ -61,6 +61,7 @@ impl Client {
     pub async fn create_share(&self, name: &Name, origin: Ino) -> Result<ShareInfo, AccountError> {
         let created =
             self.inner.account.share_request(AccountRequest::CreateShare { name: name.clone(), origin }).await?;
+        self.inner.context.identity.trust.pin_created(&created).map_err(AccountError::keys)?;
         self.wait_until_in_force(created.namespace).await
     }
 
@@ -115,7 +116,19 @@ impl Client {
     }
 
     pub async fn accept_share_key(&self, share: NamespaceId) -> Result<(), AccountError> {
-        self.inner.account.accept_key(share).await
+        self.inner.account.accept_key(share, None).await
+    }
+
+    /// [`Client::accept_share_key`], but only for the key with this fingerprint.
+    #[doc(hidden)]
+    pub async fn confirm_share_key(&self, share: NamespaceId, fingerprint: &str) -> Result<(), AccountError> {
+        self.inner.account.accept_key(share, Some(fingerprint)).await
+    }
+
+    /// `None` at home.
+    #[doc(hidden)]
+    pub fn share_key(&self) -> Option<ShareKey> {
+        self.inner.context.identity.trust.describe(self.namespace(), self.keys().fingerprint())
     }
 
     /// Deletes a share that has no files, members or snapshots.

@@ -225,7 +225,13 @@ async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned()
     let as_giver: Forgery = |share, to| forge_proof(share, to, Some("anna"));
     let as_stranger: Forgery = |share, to| forge_proof(share, to, Some("stranger"));
     let as_administrator: Forgery = |share, to| forge_proof(share, to, None);
-    for forge in [forge_transfer, keep_proof, as_giver, as_stranger, as_administrator] {
+    for forge in [keep_proof, as_administrator] {
+        let key = bob.own_key();
+        fixture.double.alter_shares(move |share| forge(share, &key));
+        assert_stays_closed(&bob, share).await;
+        assert!(bob.rekey_share(share, 2).await.is_err());
+    }
+    for forge in [forge_transfer, as_giver, as_stranger] {
         let key = bob.own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         assert_eq!(role(&bob).await, Role::Writer, "took the server's secret");
@@ -258,5 +264,101 @@ async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
     let key = bob.own_key();
     fixture.double.alter_shares(move |share| forge_transfer(share, &key));
     assert_stays_closed(&bob, share).await;
+    fixture.server.stop().await.unwrap();
+}
+
+#[kfs_macros::simulated_test]
+async fn a_member_keeps_the_key_of_the_first_opening() {
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    fs::write(fixture.cluster.dir.path().join("file"), "").unwrap();
+    let stateless = fixture.login("bob", "file/unwritable", None).await.unwrap();
+    for generation in 2..4 {
+        for client in [&bob, &stateless] {
+            client.open_share(share, None).await.unwrap().close().await;
+        }
+        anna.rekey_share(share, generation).await.unwrap();
+    }
+
+    let restarted = fixture.login("bob", "laptop", None).await.unwrap();
+    let as_stranger: Forgery = |share, to| forge_proof(share, to, Some("stranger"));
+    for forge in [forge_membership, forge_transfer, as_stranger] {
+        let key = bob.own_key();
+        fixture.double.alter_shares(move |share| forge(share, &key));
+        for client in [&bob, &stateless, &restarted] {
+            assert_stays_closed(client, share).await;
+        }
+    }
+    fixture.server.stop().await.unwrap();
+}
+
+#[kfs_macros::simulated_test]
+async fn an_owners_role_without_keys_does_not_skip_the_pin() {
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    assert_eq!(role(&bob).await, Role::Owner);
+
+    fixture.double.alter_shares(|share| (share.role, share.owner_keys) = (Some(Role::Owner), None));
+    for machine in ["laptop", "new"] {
+        let bob = fixture.login("bob", machine, None).await.unwrap();
+        assert_stays_closed(&bob, share).await;
+        assert!(bob.rekey_share(share, 2).await.is_err());
+    }
+    fixture.server.stop().await.unwrap();
+}
+
+#[kfs_macros::simulated_test]
+async fn a_share_with_a_false_proof_stays_closed() {
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (_anna, bob, share) = fixture.team().await;
+    let key = bob.own_key();
+    fixture.double.alter_shares(move |share| forge_proof(share, &key, None));
+    assert_stays_closed(&bob, share).await;
+    fixture.double.alter_shares(|_| ());
+    bob.open_share(share, None).await.unwrap().close().await;
+    fixture.server.stop().await.unwrap();
+}
+
+/// The server presents Anna's share `team` under the name `secret`.
+async fn swap_shares(fixture: &Fixture, team: &ShareInfo) -> Client {
+    let (namespace, salt) = (team.namespace, team.salt);
+    fixture.double.alter_shares(move |it| (it.namespace, it.salt, it.name) = (namespace, salt, name("secret")));
+    fixture.login("anna", "laptop", None).await.unwrap()
+}
+
+#[kfs_macros::simulated_test]
+async fn an_own_share_does_not_take_the_key_of_another() {
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob) = (fixture.login("anna", "laptop", None).await.unwrap(), fixture.login("bob", "pc", None).await);
+    let team = anna.create_share(&name("team"), anna.root()).await.unwrap();
+    anna.create_share(&name("secret"), anna.root()).await.unwrap();
+    let anna = swap_shares(&fixture, &team).await;
+    assert_stays_closed(&anna, team.namespace).await;
+    let granted = anna.grant_share(team.namespace, &bob.unwrap().own_key(), Role::Reader).await;
+    assert!(matches!(granted, Err(AccountError::Keys(_))), "{granted:?}");
+    fixture.server.stop().await.unwrap();
+}
+
+#[kfs_macros::simulated_test]
+async fn a_new_share_does_not_take_the_key_of_another() {
+    let fixture = Fixture::new(&["anna"]).await;
+    let anna = fixture.login("anna", "laptop", None).await.unwrap();
+    let team = anna.create_share(&name("team"), anna.root()).await.unwrap();
+    let created = swap_shares(&fixture, &team).await.create_share(&name("secret"), anna.root()).await;
+    assert!(matches!(created, Err(AccountError::Keys(_))), "{created:?}");
+    fixture.server.stop().await.unwrap();
+}
+
+#[kfs_macros::simulated_test]
+async fn a_pinned_member_needs_no_proof_to_become_the_owner() {
+    let fixture = Fixture::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    fixture.pin("laptop", &bob, &anna.own_key());
+    assert_eq!(role(&bob).await, Role::Writer);
+    bob.open_share(share, None).await.unwrap().close().await;
+    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    fixture.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
+    assert_eq!(role(&bob).await, Role::Owner);
     fixture.server.stop().await.unwrap();
 }

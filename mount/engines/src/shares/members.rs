@@ -78,13 +78,14 @@ pub async fn transfer(
     Ok((share, key))
 }
 
-/// Trusts the key that the server offers for the share at `path`.
-pub async fn accept(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
+/// Trusts the key that the server offers for the share at `path`, if it has the `confirmed` fingerprint.
+pub async fn accept(home: &Tree, path: &OsStr, confirmed: Option<String>) -> Result<ShareInfo> {
     let mut shares = home.session.shares().await?;
     shares.retain(is_visible);
     let place = locate(&home.session, &names(path)?, &shares).await.map_err(RemoteError::call(path))?;
     let Place::Share { share, .. } = place else { bail!("{} is not a share; see `kfs shares`", shown(path)) };
-    home.session.sharing(ShareCall::Accept(share.namespace)).await?;
+    let id = share.namespace;
+    home.session.sharing(confirmed.map_or(ShareCall::Accept(id), |key| ShareCall::Confirm(id, key))).await?;
     Ok(*share)
 }
 

@@ -128,7 +128,9 @@ fn can_borrow(call: &Call) -> bool {
     use HistoryRequest::{Deleted, Former, Relatives, Resolve, Snapshots, Successors, Usage, Versions};
     match call {
         Call::Root | Call::Borrow | Call::Read(..) | Call::DecryptLink(_) => true,
-        Call::Share(call) => matches!(call, ShareCall::List | ShareCall::Key(_) | ShareCall::DecryptXattr(_)),
+        Call::Share(call) => {
+            matches!(call, ShareCall::List | ShareCall::Key(_) | ShareCall::Fingerprint(_) | ShareCall::DecryptXattr(_))
+        }
         // These resolve a path. A walk would take leases on the whole tree.
         Call::Request(Op::View(View::Lookup { .. } | View::Getattr { .. } | View::Readlink { .. }), None) => true,
         Call::Request(Op::View(_), Some(extension)) => matches!(

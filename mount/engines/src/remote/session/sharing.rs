@@ -41,6 +41,10 @@ pub enum ShareCall {
         extents: Vec<StoredExtent>,
         inline: Option<Bytes>,
     },
+    /// `Accept` for the key with this fingerprint.
+    Confirm(NamespaceId, String),
+    /// Verifies the key of a listed share.
+    Fingerprint(Box<ShareInfo>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,6 +54,7 @@ pub enum ShareOutput {
     Key(UserKey),
     Value(SealedValue),
     Scrubbed { is_rewritten: bool },
+    Fingerprint(String),
 }
 
 impl From<AccountError> for SessionError {
@@ -95,6 +100,14 @@ impl Session {
         Ok(key)
     }
 
+    /// The fingerprint of a share's verified key.
+    pub async fn share_fingerprint(&self, share: &ShareInfo) -> Result<String, SessionError> {
+        match self.sharing(ShareCall::Fingerprint(Box::new(share.clone()))).await? {
+            ShareOutput::Fingerprint(fingerprint) => Ok(fingerprint),
+            _ => Err(SessionError::wrong_reply()),
+        }
+    }
+
     pub async fn decrypt_xattr(&self, value: SealedValue) -> Result<Bytes, SessionError> {
         self.plain(Call::Share(ShareCall::DecryptXattr(value))).await
     }
@@ -108,6 +121,7 @@ impl Session {
 
     pub async fn sharing(&self, call: ShareCall) -> Result<ShareOutput, SessionError> {
         let since = match call {
+            ShareCall::Confirm(..) | ShareCall::Fingerprint(_) => 6,
             ShareCall::Accept(_) | ShareCall::Scrub { .. } => 5,
             ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
             _ => 0,
@@ -142,6 +156,8 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
         },
         ShareCall::Rekey(share, epoch) => client.rekey_share(share, epoch).await.map(|_| ShareOutput::Done)?,
         ShareCall::Accept(share) => client.accept_share_key(share).await.map(|()| ShareOutput::Done)?,
+        ShareCall::Confirm(share, key) => client.confirm_share_key(share, &key).await.map(|()| ShareOutput::Done)?,
+        ShareCall::Fingerprint(share) => ShareOutput::Fingerprint(client.share_keys(&share)?.fingerprint()),
         ShareCall::Delete(share) => client.delete_share(share).await.map(|()| ShareOutput::Done)?,
         ShareCall::Transfer(share, to) => match client.transfer_share(share, &to).await {
             Err(AccountError::Request(ExtensionError::Unsupported)) => {
