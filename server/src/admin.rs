@@ -6,6 +6,7 @@
 
 pub(crate) mod account_list;
 mod devices;
+mod fingerprints;
 mod history;
 mod namespaces;
 mod quota;
@@ -17,8 +18,9 @@ pub mod users;
 use crate::data::Identity;
 use crate::live::next_frame;
 use crate::run::own::{OwnRecords, QueuedRecord};
+use fingerprints::Fingerprints;
 use proto::frame::{Frame, Kind, record_hash};
-use proto::keys::{ClusterKey, PublicKey};
+use proto::keys::{ClusterKey, KeyPair, PublicKey};
 use proto::log::{Consumer, Log, LogError, Start, Topic};
 use proto::message::{self, AdminOutcome, AdminReply, AdminRequest, Refusal, ServerRecord};
 use proto::seal::{Context, Direction, SealError, open, random};
@@ -36,7 +38,7 @@ const QUERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub enum AdminError {
     #[error(transparent)]
     Log(#[from] LogError),
-    #[error("no kfs-server replied within {} s; is one running on this cluster?{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
+    #[error("no kfs-server replied within {} s; is one running on this cluster, and with this cluster key?{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
     NoServer { waited: Duration, change: bool },
     #[error("cannot {tried}: {reason}")]
     Refused { tried: String, reason: Refusal },
@@ -52,6 +54,7 @@ pub enum AdminError {
 pub struct Admin {
     cluster: Arc<ClusterKey>,
     recovery: PublicKey,
+    fingerprints: Fingerprints,
     own: OwnRecords,
     replies: Consumer,
     replies_partition: u32,
@@ -126,7 +129,21 @@ impl Admin {
         let cluster = Arc::new(identity.cluster_key.clone());
         let own = OwnRecords::new(log, cluster.clone(), RunId::random());
         own.open(0, epoch, ServerRecord::Incarnation { server: ServerId::random(), supports: 0 }).appended.await?;
-        Ok(Admin { cluster, recovery: identity.recovery, own, replies, replies_partition, timeout })
+        let (recovery, fingerprints) = (identity.recovery, Fingerprints::default());
+        Ok(Admin { cluster, recovery, fingerprints, own, replies, replies_partition, timeout })
+    }
+
+    /// Records and verifies users' keys in a file beside this half of the recovery key.
+    pub(crate) fn keep_fingerprints_beside(&mut self, key: &std::path::Path) {
+        self.fingerprints.keep_beside(key);
+    }
+
+    pub(crate) fn expect_recovery(&self, key: &KeyPair) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            key.public() == self.recovery,
+            "the recovery key is not this cluster's; use the one that `init` wrote"
+        );
+        Ok(())
     }
 
     /// Sends a read-only request to partition 0, with retries.
@@ -208,3 +225,6 @@ impl Admin {
         Ok(None)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,7 +8,7 @@ pub(crate) mod base;
 pub(crate) mod manifest;
 pub(crate) mod nesting;
 pub(crate) mod progress;
-mod replay;
+pub(crate) mod replay;
 pub(crate) mod restore;
 pub(crate) mod series;
 
@@ -55,7 +55,7 @@ pub(crate) struct Backup {
 impl Backup {
     /// Starts a backup in `dir`, or resumes one. `keys` is a data directory of the cluster, or a copy of its keys.
     pub fn open(dir: &Path, keys: &Path, key_file: Option<&Path>, log: Arc<dyn Log>) -> Result<Backup> {
-        let cluster = Identity::read(keys, key_file)?.cluster_key.id();
+        let source = Identity::read(keys, key_file)?;
         let marker = dir.join(INCOMPLETE);
         if dir.join(manifest::FILE).exists() {
             if marker.exists() {
@@ -69,12 +69,15 @@ impl Backup {
         }
         let lock = File::create(&marker).with_context(|| format!("cannot write {marker:?}"))?;
         lock.try_lock().with_context(|| format!("another backup is writing to {dir:?}"))?;
-        let identity = Identity::read(dir, None)?;
+        let own = Identity::read(dir, None)?.cluster_key;
         ensure!(
-            identity.cluster_key.id() == cluster,
+            own.id() == source.cluster_key.id(),
             "{dir:?} holds an unfinished backup of another cluster; choose a new directory"
         );
-        Ok(Backup { dir: dir.to_owned(), identity, log, _lock: lock })
+        if own.generation() < source.cluster_key.generation() {
+            data::key::adopt(dir, None, &source)?;
+        }
+        Ok(Backup { dir: dir.to_owned(), identity: Identity::read(dir, None)?, log, _lock: lock })
     }
 
     /// Writes and verifies the backup, reusing the content of `base`. Blocks at times, like [`receive_avoiding`]. Call

@@ -15,6 +15,7 @@ mod log;
 #[doc(hidden)]
 pub mod manuals;
 mod quota;
+mod rekey;
 mod remove;
 mod restore_points;
 mod servers;
@@ -139,6 +140,11 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Replace the cluster key, as after a leaked backup. Stop all servers first; clients can keep running.
+    ///
+    /// Run it on one server and start that. On every other server, run it with --join, and then `bootstrap`. Passwords
+    /// and devices keep working, so have them renewed too. If the command is interrupted, run it again.
+    Rekey(rekey::Args),
     /// Replace this data directory's state with a snapshot of a running server.
     ///
     /// Use it for a server that is new (`init --join`), damaged, or too far behind to catch up from the log. Intact
@@ -194,6 +200,8 @@ enum User {
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
         #[command(flatten)]
+        record: Record,
+        #[command(flatten)]
         password: Password,
         #[command(flatten)]
         cluster: Cluster,
@@ -208,6 +216,9 @@ enum User {
         /// The recovery private key that `init` wrote.
         #[arg(long, value_name = "FILE")]
         recovery: PathBuf,
+        /// Do not ask before giving the user the keys of received shares again.
+        #[arg(short, long)]
+        yes: bool,
         /// Also write a new device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
@@ -278,8 +289,25 @@ enum User {
         #[arg(long)]
         gid: Option<u32>,
         #[command(flatten)]
+        record: Record,
+        #[command(flatten)]
         cluster: Cluster,
     },
+}
+
+#[derive(Args)]
+struct Record {
+    /// Record the new keys' fingerprints beside this recovery key too, and not only in the data directory.
+    #[arg(long, value_name = "FILE")]
+    recovery: Option<PathBuf>,
+}
+
+impl Record {
+    fn apply(&self, admin: &mut Admin) -> anyhow::Result<()> {
+        let Some(file) = &self.recovery else { return Ok(()) };
+        admin.keep_fingerprints_beside(file);
+        admin.expect_recovery(&KeyPair::read_recovery(file)?)
+    }
 }
 
 #[derive(Args)]
@@ -369,6 +397,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Share(command) => shares::run(command),
         Command::Log(command) => log::run(command),
         Command::Epoch { from, anyway, cluster } => servers::epoch(from, anyway, cluster),
+        Command::Rekey(args) => rekey::run(&args),
         Command::Bootstrap { cluster } => servers::bootstrap(&cluster),
         Command::Status { json, cluster } => servers::status(json, &cluster),
         Command::Deregister { server, cluster } => servers::deregister(server, &cluster),
@@ -458,6 +487,7 @@ fn serve(
     }
     policy.apply(&mut setting.kafka);
     backup::begin_epoch_if_restored(&setting, machine_version)?;
+    rekey::finish_if_interrupted(&setting)?;
     let scheduler = points.scheduler(&setting)?.filter(|_| !salvage);
     let address = metrics.or(setting.metrics_address);
     setting.metrics = address.map(|address| ServerMetrics::serve(address, &setting.data)).transpose()?;
@@ -556,7 +586,7 @@ fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
 
 fn users(user: User) -> anyhow::Result<()> {
     match user {
-        User::Add { name, uid, gid, quota, credential, password, cluster } => {
+        User::Add { name, uid, gid, quota, credential, record, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let accounts = Accounts::of([name.as_str()].into_iter(), uid, gid);
@@ -566,6 +596,7 @@ fn users(user: User) -> anyhow::Result<()> {
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
             let spec = UserSpec { name: name.clone(), uid, gid, password, device };
             connected(&setting, async |mut admin| {
+                record.apply(&mut admin)?;
                 if let (Some(file), Some(device)) = (&credential, &spec.device) {
                     // Write the file first, so that a credential that cannot be saved is never registered.
                     device.write(file)?;
@@ -581,14 +612,16 @@ fn users(user: User) -> anyhow::Result<()> {
             errln!("next, on the user's machine: {}", login_command(&name, &setting.kafka));
             Ok(())
         }
-        User::Passwd { name, recovery, credential, password, cluster } => {
+        User::Passwd { name, recovery: key_file, yes, credential, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
-            let recovery = KeyPair::read_recovery(&recovery)?;
+            let recovery = KeyPair::read_recovery(&key_file)?;
             let password =
                 read_password("kfs-server", password.password_file.as_deref(), &format!("New password for {name}"))?;
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
+            let received = shares::choose_renewals(&setting, &name, yes)?;
             connected(&setting, async |mut admin| {
+                admin.keep_fingerprints_beside(&key_file);
                 if let (Some(file), Some(device)) = (&credential, &device) {
                     device.write(file)?;
                 }
@@ -596,7 +629,7 @@ fn users(user: User) -> anyhow::Result<()> {
                     // The credential was not sent, even if the password change still takes effect.
                     let _ = credential.as_ref().map(std::fs::remove_file);
                 })?;
-                shares::renew_keys(&mut admin, &name, &recovery).await;
+                shares::renew_keys(&mut admin, &received, &pair, &recovery).await;
                 user_status::warn_of_lost_shares(&mut admin, &name).await;
                 let Some(device) = &device else { return Ok(()) };
                 let added =
@@ -648,7 +681,7 @@ fn users(user: User) -> anyhow::Result<()> {
         }
         User::Quota { name, bytes, inodes, cluster } => quota::run(&name, bytes, inodes, &cluster.setting()?),
         User::History(args) => history::run(&args),
-        User::Import { file, uid, gid, cluster } => {
+        User::Import { file, uid, gid, record, cluster } => {
             let text = text::open_or_stdin(&file)
                 .and_then(|input| text::read(input, account_list::MAX_BYTES))
                 .with_context(|| format!("cannot read {}", file.display()))?;
@@ -658,7 +691,10 @@ fn users(user: User) -> anyhow::Result<()> {
             let owner = |name: &UserName| accounts.owner(name);
             let name = file.display().to_string();
             let setting = cluster.setting()?;
-            let added = connected(&setting, async |mut admin| Ok(admin.user_import(&name, &text, owner).await?))?;
+            let added = connected(&setting, async |mut admin| {
+                record.apply(&mut admin)?;
+                Ok(admin.user_import(&name, &text, owner).await?)
+            })?;
             outln!("added {added} users")?;
             Ok(())
         }
@@ -679,7 +715,8 @@ fn connected_by<T>(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let epoch = epoch_of(setting, &identity, log.as_ref()).await?;
-        let admin = Admin::connect(&identity, epoch, log, setting.kafka.timeout).await?;
+        let mut admin = Admin::connect(&identity, epoch, log, setting.kafka.timeout).await?;
+        admin.keep_fingerprints_beside(&setting.data.join("recovery.pub"));
         command(admin).await
     })
 }

@@ -3,8 +3,10 @@
 //! ```text
 //! cluster.key    the cluster's secret, 0600 (or elsewhere: `--key-file`)
 //! recovery.pub   the public half of the recovery key
+//! recovery.fingerprints  the users' keys, for administration commands
 //! server.toml    which server and which cluster this is, and its bucket if it has one
 //! restored       only between a restore and the first epoch or state copy
+//! rekey          only while the cluster key is being replaced
 //! salvaged       only after `run --salvage`
 //! snapshot       only during a state copy, while state and packs are incomplete
 //! epoch          the log's epoch when a server last opened it, for administration commands
@@ -17,6 +19,7 @@
 //!
 
 mod checksums;
+pub(crate) mod key;
 pub(crate) mod salvage;
 
 use crate::error::fix_for_full_disk;
@@ -356,6 +359,7 @@ impl DataDir {
     /// Marks the state copy as complete.
     pub(crate) fn end_state_copy(&self) -> Result<(), DataError> {
         salvage::clear(self)?;
+        key::unmark(self)?;
         self.remove_marker("snapshot")
     }
 
@@ -378,7 +382,8 @@ impl DataDir {
 
     /// Records that all partitions have checkpointed the new epoch.
     pub(crate) fn end_epoch(&self) -> Result<(), DataError> {
-        self.remove_marker("epoch.begun")
+        self.remove_marker("epoch.begun")?;
+        key::unmark(self)
     }
 
     fn remove_marker(&self, name: &str) -> Result<(), DataError> {

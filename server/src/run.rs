@@ -13,6 +13,7 @@ pub(crate) mod last_record;
 pub(crate) mod own;
 pub(crate) mod partition;
 mod queries;
+pub(crate) mod rekey;
 mod replies;
 pub(crate) mod restored;
 mod start;

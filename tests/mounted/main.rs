@@ -54,6 +54,7 @@ mod readme;
 mod recipes;
 mod recover;
 mod refusals;
+mod rekey;
 mod restore_points;
 mod rights;
 mod round_trips;

@@ -104,3 +104,34 @@ fn an_unverified_transfer_waits_for_the_recipient_or_the_administrator() {
         fails 'cannot write' kfs share --accept Shared/doubted/other"#;
     taker.run(body, &[]);
 }
+
+#[test]
+fn a_share_that_was_created_again_waits_for_its_fingerprint() {
+    let [owner, member] = ["recreator", "comparer"].map(User::new);
+    let share = "mkdir team; echo $RANDOM >team/$RANDOM; kfs share team comparer --rw 2>&1 >/dev/null | grep -oE '[0-9a-f-]{35}'";
+    let first = owner.run(share, &[]);
+    let body = r#"kfs shares | grep "key $1"; kfs shares --json | grep "$1"
+        login kfs sync copy --init /Shared/recreator/team --once"#;
+    member.run(body, &[Path::new(first.trim())]);
+    let second =
+        owner.run(&format!("kfs unshare team comparer >&2; rm team/*; kfs unshare --delete team >&2; {share}"), &[]);
+    let body = r#"team=Shared/recreator/team; fails 'has changed' login kfs ls /$team; kfs shares 2>&1 | grep 'has changed'
+        fails 'does not match' kfs share --accept $team --fingerprint $1
+        rm -r $T/kfs/known-keys; fails 'has changed' login kfs sync copy --init /$team --once
+        kfs share --accept $team --fingerprint $2; login kfs sync copy --init /$team --once
+        soon "test \$(ls $team | wc -l) = \$(ls $T/copy | wc -l)""#;
+    member.run(body, &[first.trim(), second.trim()].map(Path::new));
+}
+
+#[test]
+fn a_reset_at_a_terminal_asks_before_it_renews_received_shares() {
+    let giver = User::new("askgiver");
+    shared().user_add("asked").unwrap();
+    giver.run("mkdir team; kfs share team asked; kfs share team --transfer asked", &[]);
+    let reset = "kfs-server user passwd asked --password-file asked.password --recovery recovery.key --data data";
+    for (answer, opens) in [("n\n", false), ("y\n", true)] {
+        let at_terminal = shared().shell(&format!(r#"cd "$1"; script -qec '{reset}' /dev/null"#)).arg(shared().dir());
+        assert!(at_terminal.input(answer).finish().unwrap().text().contains("/Shared/askgiver/team"));
+        assert_eq!(shared().kfs("asked", &["ls", "/Shared/askgiver/team"]).run().unwrap().code() == 0, opens);
+    }
+}

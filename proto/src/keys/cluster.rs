@@ -21,6 +21,9 @@ const FILE: SecretFile = SecretFile {
     ],
 };
 
+/// Earlier releases would derive another id from a replaced secret, so they must refuse its file.
+const REPLACED_FILE: SecretFile = SecretFile { title: "kfs cluster key, version 2", ..FILE };
+
 /// A cluster's secret and its OPAQUE server setup.
 ///
 /// The use of each derived key is part of the format. Where a key encrypts several kinds of data, a context or purpose
@@ -29,8 +32,10 @@ const FILE: SecretFile = SecretFile {
 pub struct ClusterKey {
     secret: Key,
     opaque: ServerSetup<Suite>,
-    /// Stored with the key because every server and administrative command needs both, and neither ever changes.
+    /// Stored with the key because every server and administrative command needs both, and it never changes.
     layout: Layout,
+    /// The id that the cluster's first secret gave, and the number of replacements since.
+    replaced: Option<(ClusterId, u32)>,
 }
 
 impl ClusterKey {
@@ -41,7 +46,20 @@ impl ClusterKey {
 
     /// The key of a new cluster with the given partition counts.
     pub fn generate_with_layout(layout: Layout) -> ClusterKey {
-        ClusterKey { secret: Key::random(), opaque: ServerSetup::new(&mut Source), layout }
+        ClusterKey { secret: Key::random(), opaque: ServerSetup::new(&mut Source), layout, replaced: None }
+    }
+
+    /// The same cluster's key with a new secret. The OPAQUE setup stays, because every credential depends on it.
+    #[doc(hidden)]
+    pub fn successor(&self) -> ClusterKey {
+        let replaced = Some((self.id(), self.generation().saturating_add(1)));
+        ClusterKey { secret: Key::random(), replaced, ..self.clone() }
+    }
+
+    /// How often the secret has been replaced.
+    #[doc(hidden)]
+    pub fn generation(&self) -> u32 {
+        self.replaced.map_or(0, |(_, generation)| generation)
     }
 
     /// The cluster's partition counts.
@@ -55,21 +73,36 @@ impl ClusterKey {
         let (secret, opaque, layout) = (encode(self.secret.as_bytes()), encode(&opaque), self.stored_layout());
         let mut fields = vec![("secret", secret.as_str()), ("opaque", opaque.as_str())];
         fields.extend(layout.as_deref().map(|layout| ("layout", layout)));
-        FILE.write(path, &fields)
+        let Some((id, generation)) = self.replaced else { return FILE.write(path, &fields) };
+        let (id, generation) = (encode(&id.0), generation.to_string());
+        fields.extend([("cluster", id.as_str()), ("generation", generation.as_str())]);
+        REPLACED_FILE.write(path, &fields)
     }
 
     /// Reads a key file; refuses one that others can read.
     pub fn read(path: &Path) -> Result<ClusterKey, KeyFileError> {
-        let fields = FILE.read(path)?;
+        let (fields, replaced) = match FILE.read(path) {
+            Err(error @ KeyFileError::Format { .. }) => {
+                let fields = REPLACED_FILE.read(path).or(Err(error))?;
+                let generation = fields.get("generation")?.parse();
+                let generation = generation.map_err(|_| fields.malformed("`generation` is not a number".into()))?;
+                let id = ClusterId(*fields.array("cluster")?);
+                (fields, Some((id, generation)))
+            }
+            fields => (fields?, None),
+        };
         let opaque = ServerSetup::deserialize(&fields.bytes("opaque")?)
             .map_err(|_| fields.malformed("the value of `opaque` is damaged".into()))?;
         let layout = fields.find("layout").map_or(Ok(Layout::Standard), str::parse);
         let layout = layout.map_err(|reason| fields.malformed(reason))?;
-        Ok(ClusterKey { secret: Key::from_bytes(*fields.array("secret")?), opaque, layout })
+        Ok(ClusterKey { secret: Key::from_bytes(*fields.array("secret")?), opaque, layout, replaced })
     }
 
     /// Identifies the cluster without revealing its secret.
     pub fn id(&self) -> ClusterId {
+        if let Some((id, _)) = self.replaced {
+            return id;
+        }
         // The id covers the layout, so a data directory refuses a key file whose layout was edited.
         let hash = self.derive("kfs 2026-11 cluster id v1", self.stored_layout().unwrap_or_default().as_bytes());
         ClusterId(hash.as_bytes()[..16].try_into().expect("16 bytes"))
@@ -78,7 +111,10 @@ impl ClusterKey {
     /// Changes with any damage to the key, and reveals nothing of it. The id does not cover the part for logins.
     pub fn checksum(&self) -> [u8; 32] {
         let opaque = Zeroizing::new(self.opaque.serialize().to_vec());
-        *self.derive("kfs 2027-01 cluster key checksum v1", &opaque).as_bytes()
+        let checksum = self.derive("kfs 2027-01 cluster key checksum v1", &opaque);
+        let Some((id, generation)) = self.replaced else { return *checksum.as_bytes() };
+        let rest = format!("{id} {generation} {}", self.layout);
+        *checksum.derive("kfs 2027-01 replaced cluster key checksum v1", rest.as_bytes()).as_bytes()
     }
 
     /// Seals the tickets that open sessions.

@@ -21,7 +21,7 @@ pub enum KeyFileError {
     Io { tried: &'static str, path: PathBuf, why: std::io::Error },
     #[error(
         "{path} can be read by others (mode {mode:04o}); run `chmod 600 {path}`, and replace the secret if it may \
-         have leaked"
+         have leaked (a cluster key with `kfs-server rekey`)"
     )]
     Readable { path: PathBuf, mode: u32 },
     #[error("{path} is not a {title}: {reason}")]

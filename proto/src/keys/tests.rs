@@ -83,6 +83,24 @@ fn a_cluster_key_file_round_trips() {
 }
 
 #[test]
+fn a_replaced_cluster_key_keeps_only_the_id_the_layout_and_the_logins() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (path, first) = (dir.path().join("cluster.key"), ClusterKey::generate_with_layout(crate::log::Layout::Small));
+    let third = first.successor().successor();
+    third.write(&path).expect("a new file");
+    let read = ClusterKey::read(&path).expect("just written");
+    assert_eq!((read.id(), read.layout(), read.generation()), (first.id(), first.layout(), 2));
+    assert_eq!(read.opaque().serialize(), first.opaque().serialize());
+    assert_eq!(read.checksum(), third.checksum());
+    assert_ne!(read.admin_key().as_bytes(), first.admin_key().as_bytes());
+
+    let text = std::fs::read_to_string(&path).expect("reads");
+    assert!(text.starts_with("kfs cluster key, version 2\n"));
+    std::fs::write(&path, text.replace("layout = small", "")).expect("writes");
+    assert_ne!(ClusterKey::read(&path).expect("well-formed").checksum(), third.checksum());
+}
+
+#[test]
 fn files_that_others_can_read_are_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("cluster.key");

@@ -154,7 +154,8 @@ pub enum NotApplied {
     NotUnderstood { at: Position, reason: String },
     #[error(
         "the record at {at} belongs to epoch {}, whose start is missing: the log is not the one that this server has \
-         applied; take a snapshot of another server with `kfs-server bootstrap`", .epoch.0
+         applied, or the cluster key was replaced (see `kfs-server rekey --help`); take a snapshot of another server \
+         with `kfs-server bootstrap`", .epoch.0
     )]
     NotBegun { at: Position, epoch: Epoch },
     #[error(

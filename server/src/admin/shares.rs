@@ -1,11 +1,12 @@
 //! Lists, transfers and deletes the shares of all users.
 
+use super::fingerprints::{Fingerprints, Holder, is_confirmed};
 use super::{Admin, AdminError};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
-use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserName};
+use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserKey, UserName};
 
 const TRIES: usize = 5;
 
@@ -36,27 +37,72 @@ impl Admin {
     }
 
     /// Transfers a share, and waits until that is on the active server's disk. A transfer to the current owner renews
-    /// that user's keys for the share.
-    pub(crate) async fn transfer_share(&mut self, share: NamespaceId, to: &UserName, recovery: &KeyPair) -> Result<()> {
-        ensure!(
-            recovery.public() == self.recovery,
-            "the recovery key is not this cluster's; use the one that `init` wrote"
-        );
+    /// that user's keys for the share. If any fingerprint is `confirmed`, the new owner's must be.
+    ///
+    /// Returns the fingerprint of the share's key, unless the share has never left the user.
+    pub(crate) async fn transfer_share(
+        &mut self,
+        share: &ShareSummary,
+        to: &UserName,
+        recovery: &KeyPair,
+        confirmed: &[String],
+    ) -> Result<Option<String>> {
+        let keeps_owner = !share.is_owner_removed && share.owner != *to;
+        self.send_keys(share, to, recovery, |fingerprints, keys| {
+            ensure!(
+                confirmed.is_empty() || is_confirmed(&keys.to, confirmed),
+                "the server's key for {to} does not match --fingerprint; check it with {to}"
+            );
+            fingerprints.check_user(&keys.to, confirmed)?;
+            let Some(owner) = keys.owner.as_ref().filter(|_| keeps_owner) else { return Ok(None) };
+            ensure!(owner.name == share.owner, "its owner has changed; run the command again");
+            fingerprints.check_user(owner, confirmed).map(|()| Some(owner.clone()))
+        })
+        .await
+    }
+
+    /// Encrypts the keys of a received share to the pair that a password reset has just made, and to nothing else.
+    pub(crate) async fn renew_share(&mut self, share: &ShareSummary, new: &KeyPair, recovery: &KeyPair) -> Result<()> {
+        let check = |_: &Fingerprints, keys: &TransferKeys| {
+            ensure!(
+                keys.to.public_key == new.public(),
+                "the server names another key than the one that this reset made"
+            );
+            Ok(None)
+        };
+        self.send_keys(share, &share.owner, recovery, check).await.map(drop)
+    }
+
+    /// `check` verifies the new owner's key, and returns the verified key of a previous owner who stays a member.
+    async fn send_keys(
+        &mut self,
+        share: &ShareSummary,
+        to: &UserName,
+        recovery: &KeyPair,
+        check: impl Fn(&Fingerprints, &TransferKeys) -> Result<Option<UserKey>>,
+    ) -> Result<Option<String>> {
+        self.expect_recovery(recovery)?;
         for _ in 0..TRIES {
-            let ShareResponse::Keys(keys) = self.share_request(ShareRequest::Keys { share, to: to.clone() }).await??
-            else {
+            let request = ShareRequest::Keys { share: share.namespace, to: to.clone() };
+            let ShareResponse::Keys(keys) = self.share_request(request).await?? else {
                 bail!(AdminError::WrongAnswer { tried: "read the share's keys".into() })
             };
+            let path = [format!("/Shared/{}/", keys.share.owner).as_bytes(), keys.share.name.as_bytes()].concat();
+            ensure!(
+                (keys.share.namespace, &path, &keys.to.name) == (share.namespace, &share.path, to),
+                "the server replied for another share or user; it may be compromised"
+            );
             if keys.share.transferred_to.is_none() && keys.to.home == keys.creator_home {
-                return Ok(());
+                return Ok(None);
             }
-            let secret = secret(&keys, recovery)?;
+            let secret = secret(&keys, recovery, &self.fingerprints)?;
             let (home, ..) = self.home_key("read the new owner's key", to, recovery).await?;
-            let mut transfer = ShareTransfer::new(&secret, &keys.share, &keys.to, keys.owner.as_ref())?;
+            let previous = check(&self.fingerprints, &keys)?;
+            let mut transfer = ShareTransfer::new(&secret, &keys.share, &keys.to, previous.as_ref())?;
             transfer.to.proof = Some(TransferProof::by_administrator(&keys.share, &secret, &home));
             match self.share_request(ShareRequest::Transfer(Box::new(transfer))).await? {
                 Err(AccountRefusal::Conflict) => {}
-                result => return Ok(result.map(drop)?),
+                result => return Ok(result.map(|_| Some(secret.fingerprint()))?),
             }
         }
         bail!(AccountRefusal::Conflict)
@@ -81,12 +127,13 @@ impl Admin {
 }
 
 /// Derives a share's secret from its creator's home key, which the recovery key decrypts.
-fn secret(keys: &TransferKeys, recovery: &KeyPair) -> Result<ShareSecret> {
+fn secret(keys: &TransferKeys, recovery: &KeyPair, fingerprints: &Fingerprints) -> Result<ShareSecret> {
     let copies = keys.creator_keys.iter().filter(|key| key.recipient == recovery.public().as_bytes());
     let first = copies.min_by_key(|key| key.key_epoch).context(
         "its key no longer exists, because its owner was removed before machine version 3; get the files from a \
          backup, and free the space with `kfs-server share delete`",
     )?;
     let home = recovery.open_namespace_key(keys.creator_home, first.key_epoch, &first.sealed)?;
+    fingerprints.check_home(&keys.share.owner, &home, Holder::Any)?;
     Ok(ShareSecret::derive(&home, keys.share.namespace, &keys.share.salt))
 }

@@ -4,10 +4,13 @@
 //! login yields. The namespace key is encrypted to the user and to the cluster's recovery key.
 
 use super::account_list::{self, Row};
+use super::fingerprints::{Holder, Kind};
 use super::{Admin, AdminError};
 use proto::keys::{ClusterKey, KeyPair, NamespaceKey, PublicKey};
 use proto::login::{CredentialId, DeviceCredential, register};
-use proto::message::{self, AdminOutcome, NewCredential, NewUser, Refusal, SealedNamespaceKey, UserInfo, UserName};
+use proto::message::{
+    self, AdminOutcome, NewCredential, NewUser, Refusal, SealedNamespaceKey, UserInfo, UserKey, UserName,
+};
 use proto::{NamespaceId, Position};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
@@ -57,7 +60,17 @@ impl Admin {
             }
             let add = message::Admin::UserAdd { first_namespace: next_namespace, users: last };
             match self.change(add).await? {
-                Ok(_) => return Ok(()),
+                Ok(_) => {
+                    self.fingerprints.record(registered.iter().flat_map(
+                        |Registered { name, namespace_key, pair, .. }| {
+                            [
+                                (name, Kind::Home, namespace_key.fingerprint()),
+                                (name, Kind::User, fingerprint(name, pair)),
+                            ]
+                        },
+                    ));
+                    return Ok(());
+                }
                 Err(Refusal::Conflict) => {}
                 Err(reason) => return Err(AdminError::Refused { tried, reason }),
             }
@@ -91,7 +104,10 @@ impl Admin {
                 namespace_keys: vec![sealed(recovery)?, sealed(&pair)?],
             };
             match self.change(change).await? {
-                Ok(_) => return Ok(pair),
+                Ok(_) => {
+                    self.fingerprints.record([(name, Kind::User, fingerprint(name, &pair))]);
+                    return Ok(pair);
+                }
                 Err(Refusal::Conflict) => {}
                 Err(reason) => return Err(AdminError::Refused { tried, reason }),
             }
@@ -99,8 +115,8 @@ impl Admin {
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
     }
 
-    /// Decrypts the recovery copy of a user's home key. Also returns the home, and the position of the user's last
-    /// change.
+    /// Decrypts and verifies the recovery copy of a user's home key. Also returns the home, and the position of the
+    /// user's last change.
     pub(super) async fn home_key(
         &mut self,
         tried: &str,
@@ -116,7 +132,9 @@ impl Admin {
             return Err(failed("the recovery key is not this cluster's: it decrypts none of the namespace's keys"));
         };
         let key = recovery.open_namespace_key(info.namespace, copy.key_epoch, &copy.sealed);
-        Ok((key.map_err(|error| failed(&error.to_string()))?, info.namespace, seen))
+        let key = key.map_err(|error| failed(&error.to_string()))?;
+        self.fingerprints.check_home(name, &key, Holder::Current).map_err(|error| failed(&format!("{error:#}")))?;
+        Ok((key, info.namespace, seen))
     }
 
     /// Registers another device for a user. `pair` is the user's key pair.
@@ -294,6 +312,10 @@ fn register_all(cluster: &ClusterKey, specs: &[UserSpec]) -> Result<Vec<Register
         }
         Ok(all)
     })
+}
+
+fn fingerprint(name: &UserName, pair: &KeyPair) -> String {
+    UserKey::new(name.clone(), NamespaceId(0), pair.public()).fingerprint()
 }
 
 fn new_pair(home: &NamespaceKey) -> KeyPair {

@@ -47,7 +47,7 @@ pub(super) async fn replay(data: &DataDir, packs: &Packs, log: &dyn Log, progres
             continue;
         }
         ensure!(partitions.iter().all(|partition| partition.machine.epoch() == epoch), "a new epoch has started");
-        ingest_to_end(packs, log, &cluster, epoch).await?;
+        ingest_to_end(packs, log, &cluster, epoch, &ingest::ChangedPartitions::default()).await?;
         partitions.iter_mut().try_for_each(|partition| checkpoint(partition, packs))?;
         packs.flush()?;
         return Ok(Replayed {
@@ -96,6 +96,10 @@ async fn apply_to_end(partitions: &mut [Partition], packs: &Packs, log: &dyn Log
     Ok(is_consistent)
 }
 
+pub(crate) async fn next_record_in_time(consumer: &mut Consumer) -> Result<Record> {
+    timeout(RECORD_TIMEOUT, next_record(consumer)).await.context(KAFKA_STALLED)?
+}
+
 async fn next_record(consumer: &mut Consumer) -> Result<Record> {
     loop {
         match consumer.next().await.context(KAFKA_STALLED)? {
@@ -113,7 +117,7 @@ fn undelivered_decisions(partition: &mut Partition) -> usize {
     }
 }
 
-fn apply(partition: &mut Partition, packs: &Packs, record: &Record) -> Result<()> {
+pub(crate) fn apply(partition: &mut Partition, packs: &Packs, record: &Record) -> Result<()> {
     for effect in partition.apply(record, Instant::now(), true)?.into_iter().flat_map(|applied| applied.effects) {
         match effect {
             Effect::Keep { name, content } => packs.keep(name, content)?,
@@ -124,7 +128,7 @@ fn apply(partition: &mut Partition, packs: &Packs, record: &Record) -> Result<()
     if partition.store.changed_bytes() >= CHANGED_BYTES { checkpoint(partition, packs) } else { Ok(()) }
 }
 
-fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
+pub(crate) fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
     let Some(checkpoint) = partition.begin_checkpoint() else { return Ok(()) };
     packs.cut(checkpoint.boundary, |name| partition.machine.is_waiting(name.position()));
     packs.flush()?;
@@ -134,10 +138,16 @@ fn checkpoint(partition: &mut Partition, packs: &Packs) -> Result<()> {
 
 /// Ingests `chunks` up to its present end. That covers all applied requests, because a chunk reaches Kafka before the
 /// request that references it.
-async fn ingest_to_end(packs: &Packs, log: &dyn Log, cluster: &ClusterKey, epoch: Epoch) -> Result<()> {
+pub(crate) async fn ingest_to_end(
+    packs: &Packs,
+    log: &dyn Log,
+    cluster: &ClusterKey,
+    epoch: Epoch,
+    changed: &ingest::ChangedPartitions,
+) -> Result<()> {
     let numbers = 0..cluster.layout().partitions(Topic::Chunks);
     let bounds = numbers.map(|number| log.bounds(Topic::Chunks, number)).collect::<Result<Vec<_>, _>>()?;
-    let uploads = ingest::start(log, cluster.layout(), packs, epoch, false, &ingest::ChangedPartitions::default())?;
+    let uploads = ingest::start(log, cluster.layout(), packs, epoch, false, changed)?;
     let mut reached = Ok(());
     ingest::run(uploads, packs, cluster, epoch, async { reached = wait_for_ends(packs, epoch, &bounds).await }).await?;
     reached

@@ -147,7 +147,7 @@ fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
         bail!(DamagedCluster { damage: damage.clone(), dest: dest.to_owned(), status });
     }
     outln!("backed up and verified {} as of {} in {dest:?}", HumanBytes(manifest.bytes()), manifest.time)?;
-    Ok(outln!("the backup contains the cluster key: keep it private")?)
+    Ok(outln!("the backup contains the cluster key: keep it private, and run `kfs-server rekey` if it leaks")?)
 }
 
 fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Manifest> {
@@ -182,7 +182,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<()> {
     errln!(
         "kfs-server: warning: revocations after {time} are undone. Removed or disabled users, revoked devices, former share \
          members and old passwords work again, and shares are no longer transferred or deleted; repeat those changes, \
-         transfers first"
+         transfers first. If the cluster key was replaced since, the old one is back: run `kfs-server rekey`"
     );
     outln!("restored {size} as of {time} to {data:?}")?;
     outln!("next: stop the old servers and mounts; then, on empty topics or with a new --prefix:")?;

@@ -1,6 +1,6 @@
 //! The commands that manage servers: `init --join`, `bootstrap`, `status`, `deregister` and `epoch`.
 
-use super::{Cluster, connected, connected_by, start, topic_guard};
+use super::{Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::s3::Location;
@@ -23,20 +23,25 @@ pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&
     Ok(())
 }
 
-/// Without a reply in this time, `epoch` assumes that no server is active.
+/// Without a reply in this time, no server counts as active.
 const ACTIVE_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub fn is_any_active(setting: &mut Setting) -> bool {
+    let timeout = std::mem::replace(&mut setting.kafka.timeout, ACTIVE_SERVER_TIMEOUT);
+    let is_active = connected(setting, async |mut admin| Ok(admin.user_list().await?)).is_ok();
+    setting.kafka.timeout = timeout;
+    is_active
+}
 
 pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()> {
     let mut setting = Cluster { data: Some(from), ..cluster }.setting()?;
-    let timeout = std::mem::replace(&mut setting.kafka.timeout, ACTIVE_SERVER_TIMEOUT);
-    if connected(&setting, async |mut admin| Ok(admin.user_list().await?)).is_ok() {
+    if is_any_active(&mut setting) {
         bail!(
             "a server of this cluster is active, and a new epoch would discard all changes that {} lacks. To start \
              one anyway, stop all servers first (`kfs-server status` lists them)",
             setting.data.display()
         );
     }
-    setting.kafka.timeout = timeout;
     let server = start(&setting, if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly }, MACHINE_VERSION)?;
     server.ready()?;
     server.stop()?;

@@ -36,6 +36,10 @@ pub(super) enum Command {
         /// The recovery private key that `init` wrote.
         #[arg(long, value_name = "FILE")]
         recovery: PathBuf,
+        /// Require this key of the new owner, as `kfs shares --fingerprint` prints it. Repeat it for the previous
+        /// owner's key, if that is not recorded.
+        #[arg(long)]
+        fingerprint: Vec<String>,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -56,15 +60,20 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::List { json, cluster } => {
             list(&connected(&cluster.setting()?, async |mut admin| admin.shares().await)?, json)
         }
-        Command::Transfer { share, user, recovery, cluster } => {
-            let recovery = KeyPair::read_recovery(&recovery)?;
+        Command::Transfer { share, user, recovery: file, fingerprint, cluster } => {
+            let recovery = KeyPair::read_recovery(&file)?;
             connected(&cluster.setting()?, async |mut admin| {
+                admin.keep_fingerprints_beside(&file);
                 let share = find(&mut admin, &share).await?;
-                let (result, path) = (admin.transfer_share(share.namespace, &user, &recovery).await, path_of(&share));
-                result.with_context(|| format!("cannot transfer {path} to {user}"))?;
+                let (result, path) =
+                    (admin.transfer_share(&share, &user, &recovery, &fingerprint).await, path_of(&share));
+                let key = result.with_context(|| format!("cannot transfer {path} to {user}"))?;
                 outln!("{user} now owns {path}; it keeps its path, history and members")?;
                 if !share.is_owner_removed && share.owner != user {
                     outln!("{} stays as a read-write member", share.owner)?;
+                }
+                if let Some(key) = key {
+                    outln!("its key is {key}; `kfs shares` must print the same for its members")?;
                 }
                 Ok(())
             })
@@ -73,20 +82,31 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-/// Encrypts the keys of the shares that were transferred to `user` again, after a password reset has replaced the
-/// user's key pair.
-pub(super) async fn renew_keys(admin: &mut Admin, user: &UserName, recovery: &KeyPair) {
-    let renew = async {
-        for share in admin.shares_of(user).await?.iter().flatten().filter(|share| share.is_transferred) {
-            admin.transfer_share(share.namespace, user, recovery).await?;
+/// Lists the shares that were transferred to `user`, before a password reset gives the user's new key pair their keys.
+/// Only the server says which these are, so an administrator at a terminal must agree.
+pub(super) fn choose_renewals(setting: &Setting, user: &UserName, yes: bool) -> Result<Vec<ShareSummary>> {
+    let mut shares = connected(setting, async |mut admin| admin.shares_of(user).await)?.unwrap_or_default();
+    shares.retain(|share| share.is_transferred);
+    if shares.is_empty() {
+        return Ok(shares);
+    }
+    errln!("kfs-server: the server says that these shares were transferred to {user}, who needs their keys again:");
+    shares.iter().for_each(|share| errln!("  {}", describe(share)));
+    if !yes && is_interactive() && !confirm(&format!("Give {user} the keys to all files of these shares?"))? {
+        errln!("kfs-server: {user} cannot open them until you run `kfs-server share transfer` for each");
+        shares.clear();
+    }
+    Ok(shares)
+}
+
+pub(super) async fn renew_keys(admin: &mut Admin, shares: &[ShareSummary], new: &KeyPair, recovery: &KeyPair) {
+    for share in shares {
+        if let Err(error) = admin.renew_share(share, new, recovery).await {
+            errln!(
+                "kfs-server: warning: cannot renew the keys of {}: {error:#}; repeat `kfs-server share transfer`",
+                path_of(share)
+            );
         }
-        anyhow::Ok(())
-    };
-    if let Err(error) = renew.await {
-        errln!(
-            "kfs-server: warning: cannot renew the keys of shares that {user} has received: {error:#}; repeat \
-             `kfs-server share transfer` for each"
-        );
     }
 }
 

@@ -12,6 +12,9 @@ use std::path::Path;
 /// The checksums of `server.toml`, `cluster.key` and `recovery.pub`, in that order.
 pub(super) type Checksums = [String; 3];
 
+/// Stands in for the key's checksum while the key file is replaced.
+const SUSPENDED: &str = "suspended";
+
 pub(super) fn compute(identity: &Identity, has_bucket: bool) -> Checksums {
     let server = [&identity.server.0[..], &[u8::from(has_bucket)]].concat();
     let values = [&server[..], &identity.cluster_key.checksum()[..], &identity.recovery.0[..]];
@@ -22,28 +25,44 @@ pub(super) fn verify(dir: &Path, key_file: &Path, stored: &ServerFile, identity:
     let Some(expected) = &stored.checksums else { return Ok(()) };
     let found = compute(identity, stored.objects.is_some());
     let files = [dir.join("server.toml"), key_file.to_owned(), dir.join("recovery.pub")];
-    match found.iter().zip(expected).position(|(found, expected)| found != expected) {
+    match found.iter().zip(expected).position(|(found, expected)| found != expected && expected != SUSPENDED) {
+        Some(1) if identity.cluster_key.generation() > 0 => Err(damaged_identity(
+            key_file,
+            &"it does not match its checksum in server.toml. If another server has made it, use `kfs-server rekey --join`",
+        )),
         Some(at) => Err(damaged_identity(&files[at], &"it does not match its checksum in server.toml")),
         None => Ok(()),
     }
 }
 
-/// Adds the checksums to a `server.toml` from before release 0.1.3. Those releases ignore them.
+/// Adds the checksums to a `server.toml` from before release 0.1.3, which ignores them, or ends a suspension.
 pub(super) fn add_if_missing(dir: &Path, identity: &Identity) -> Result<(), DataError> {
     let stored = ServerFile::read(dir)?;
-    if stored.checksums.is_some() {
-        return Ok(());
+    let checksums = compute(identity, stored.objects.is_some());
+    match stored.checksums {
+        Some([_, key, _]) if key == SUSPENDED => rewrite(dir, |text| text.replacen(SUSPENDED, &checksums[1], 1)),
+        Some(_) => Ok(()),
+        None => rewrite(dir, |text| format!("checksums = {checksums:?}\n{}", text.trim_start_matches('\u{feff}'))),
     }
+}
+
+/// Accepts any key of the cluster until [`add_if_missing`], because two files cannot be replaced in one step.
+pub(super) fn suspend_for_key(dir: &Path) -> Result<(), DataError> {
+    let Some([_, key, _]) = ServerFile::read(dir)?.checksums else { return Ok(()) };
+    rewrite(dir, |text| text.replacen(&key, SUSPENDED, 1))
+}
+
+fn rewrite(dir: &Path, change: impl FnOnce(&str) -> String) -> Result<(), DataError> {
     let (path, new) = (dir.join("server.toml"), dir.join("server.toml.new"));
     let replace = || -> std::io::Result<()> {
         let (text, old) = (fs::read_to_string(&path)?, fs::metadata(&path)?);
         let mut file = File::create(&new)?;
         file.set_permissions(old.permissions())?;
         fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        let checksums = compute(identity, stored.objects.is_some());
-        write!(file, "checksums = {checksums:?}\n{}", text.trim_start_matches('\u{feff}'))?;
+        file.write_all(change(&text).as_bytes())?;
         file.sync_all()?;
-        fs::rename(&new, &path)
+        fs::rename(&new, &path)?;
+        File::open(dir)?.sync_all()
     };
     replace().map_err(|error| io("add checksums to", &path, &error))
 }

@@ -20,6 +20,20 @@ pub struct LastHeartbeats {
     pub epoch: Option<Epoch>,
     /// The largest sum of checkpointed offsets that a server reported, and the broker's time of its last heartbeat.
     pub max_checkpointed: Option<(u64, i64)>,
+    /// The highest epoch of server records under another key.
+    foreign_epoch: Option<Epoch>,
+}
+
+impl LastHeartbeats {
+    /// Fails if the cluster has continued under another key. `known` is the epoch of this server's state.
+    pub fn expect_no_newer_key(&self, known: Epoch) -> Result<(), ServerError> {
+        if self.foreign_epoch <= self.epoch.max(Some(super::rekey::fence_epoch(known))) {
+            return Ok(());
+        }
+        let reason = "the log has a later epoch under another key. If `kfs-server rekey` ran on another server, take its \
+                      key with `kfs-server rekey --join`";
+        Err(ServerError::System { tried: "continue with this cluster key", reason: reason.into() })
+    }
 }
 
 /// Reads the last heartbeats. Blocks while Kafka is unreachable.
@@ -28,11 +42,18 @@ pub fn read(cluster: &ClusterKey, log: &dyn Log) -> Result<LastHeartbeats, Serve
     let mut heartbeats = LastHeartbeats::default();
     // By server run: each partition's checkpointed offset, and the time of the last heartbeat.
     let mut servers: BTreeMap<[u8; 16], (BTreeMap<u32, u64>, i64)> = BTreeMap::new();
+    let mut last_foreign = None;
     let _ = scan(log, first.max(end.saturating_sub(LAST_RECORDS))..end, |record| {
-        if let Some(frame) = Frame::parse(record.value).ok().filter(|frame| frame.header().kind == Kind::Server)
-            && let Ok(body) = open_server_frame(cluster, &frame)
-        {
-            heartbeats.epoch = heartbeats.epoch.max(Some(frame.header().epoch));
+        let Some(frame) = Frame::parse(record.value).ok().filter(|frame| frame.header().kind == Kind::Server) else {
+            return ControlFlow::Continue(());
+        };
+        let (body, epoch) = (open_server_frame(cluster, &frame), frame.header().epoch);
+        // A single record may just be damaged.
+        if matches!(body, Err(SealError::Forged)) && last_foreign.replace(epoch) == Some(epoch) {
+            heartbeats.foreign_epoch = heartbeats.foreign_epoch.max(Some(epoch));
+        }
+        if let Ok(body) = body {
+            heartbeats.epoch = heartbeats.epoch.max(Some(epoch));
             if let ServerRecord::Heartbeat(Heartbeat { partitions, .. }) = body.record {
                 let (reached, at_ms) = servers.entry(frame.header().sender).or_default();
                 reached.extend(partitions.iter().map(|progress| (progress.partition, progress.checkpointed)));

@@ -41,7 +41,8 @@ pub fn plan(
     packs: &Packs,
     log: &dyn Log,
 ) -> Result<StartupPlan, ServerError> {
-    let (dir, begun) = (data.state(), data.unfinished_epoch()?);
+    let old_key_epoch = crate::data::key::ended_epoch(data)?;
+    let (dir, begun) = (data.state(), data.unfinished_epoch()?.max(old_key_epoch.map(super::rekey::fence_epoch)));
     let count = cluster.layout().request_partitions();
     let cache_bytes = config.cache_bytes / count as usize;
     let opened: Result<Vec<_>, ServerError> = (0..count)
@@ -86,6 +87,9 @@ pub fn plan(
     let begun = match config.on_new_log {
         NewLog::NewEpochOnly | NewLog::NewEpochAnyway => {
             let heartbeats = last_heartbeats::read(cluster, log)?;
+            if config.on_new_log == NewLog::NewEpochOnly {
+                heartbeats.expect_no_newer_key(reached.values().map(|(epoch, _)| *epoch).max().unwrap_or_default())?;
+            }
             let here = reached.values().map(|(_, next)| next).sum();
             // After an interrupted epoch start, local offsets may belong to the new log and cannot be compared.
             if config.on_new_log == NewLog::NewEpochOnly
@@ -112,7 +116,8 @@ pub fn plan(
             return Err(ServerError::Restore { partition: number, reason });
         }
         let machine = machine.knowing(config.supports);
-        let is_log_replaced = changed.contains_key(&number);
+        // The records behind the old key's fence may refer to uploads that the new key cannot authenticate.
+        let is_log_replaced = changed.contains_key(&number) || old_key_epoch >= Some(machine.epoch());
         // A log that is trimmed up to the checkpoint could not be verified. That matters only for following another
         // server's epoch, not for beginning one.
         let is_trimmed = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.next_offset == first);

@@ -5,6 +5,7 @@ mod damage;
 mod full_disk;
 mod lost_topics;
 mod reading;
+mod rekey;
 mod replicas;
 mod restart;
 mod restored;

@@ -67,7 +67,10 @@ pub enum StateCopyError {
     Packs(#[from] PackError),
     #[error("cannot remove {path}: {reason}")]
     Remove { path: String, reason: String },
-    #[error("no server of this cluster has written to the log recently; start one, then take the snapshot again")]
+    #[error(
+        "no server of this cluster has written to the log recently; start one, then take the snapshot again. If the \
+         cluster key was replaced, run `kfs-server rekey --join` first"
+    )]
     NoCluster,
     #[error("no other server of this cluster is running; start one, then take the snapshot again")]
     NoServer,

@@ -1,0 +1,79 @@
+//! `kfs-server rekey`, and the start of a server whose rekey was interrupted.
+
+use super::backup::{begin_epoch_if_restored, shell_word};
+use super::{Cluster, Setting, servers, start};
+use crate::data::{self, DataDir, Identity};
+use crate::run::rekey::{Intent, replace_key};
+use crate::{NewLog, ServerConfig};
+use anyhow::{Context, Result, ensure};
+use kfs_machine::MACHINE_VERSION;
+use proto::log::Log;
+use proto::log::kafka::KafkaLog;
+use proto::outln;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+#[derive(clap::Args)]
+pub(super) struct Args {
+    /// On a standby: take the new key from the rekeyed server's data directory, or from a copy of its cluster.key,
+    /// recovery.pub and server.toml.
+    #[arg(long, value_name = "DIR")]
+    join: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub(super) fn run(args: &Args) -> Result<()> {
+    let mut setting = args.cluster.setting()?;
+    if let Some(from) = &args.join {
+        return join(&setting, from);
+    }
+    data::salvage::ensure_unmarked(&setting.data)?;
+    begin_epoch_if_restored(&setting, MACHINE_VERSION)?;
+    drop(DataDir::open(&setting.data, setting.key_file.as_deref())?);
+    ensure!(
+        !servers::is_any_active(&mut setting),
+        "a server of this cluster is active; stop all servers first (`kfs-server status` lists them)"
+    );
+    replace(&setting, Intent::Replace)?;
+    Ok(outln!(
+        "replaced the cluster key of {dir}\n\
+         next: kfs-server run --data {dir}\n\
+         then, on every other server: kfs-server rekey --join KEYS; kfs-server bootstrap\n\
+         then make a backup, and have all users change their passwords and log their devices in again, because \
+         earlier backups still hold the old ones",
+        dir = shell_word(&setting.data)
+    )?)
+}
+
+pub(super) fn finish_if_interrupted(setting: &Setting) -> Result<()> {
+    if !data::key::is_marked(&setting.data) {
+        return Ok(());
+    }
+    match replace(setting, Intent::Resume).context("cannot finish the interrupted `kfs-server rekey`")? {
+        true => tracing::warn!("finished an interrupted rekey; the other servers need `kfs-server rekey --join`"),
+        false => tracing::warn!("an interrupted rekey has not replaced the cluster key; run `kfs-server rekey` again"),
+    }
+    Ok(())
+}
+
+fn replace(setting: &Setting, intent: Intent) -> Result<bool> {
+    let log = KafkaLog::connect(setting.kafka.clone())?;
+    let (key_file, volatile) = (setting.key_file.clone(), log.is_embedded());
+    let config = ServerConfig { key_file, volatile, ..ServerConfig::new(&setting.data) };
+    let is_replaced = replace_key(&config, &(Arc::new(log) as Arc<dyn Log>), intent)?;
+    if is_replaced {
+        let server = start(setting, NewLog::NewEpochOnly, MACHINE_VERSION)?;
+        server.ready()?;
+        server.stop()?;
+    }
+    Ok(is_replaced)
+}
+
+fn join(setting: &Setting, from: &Path) -> Result<()> {
+    let adopted = data::key::adopt(&setting.data, setting.key_file.as_deref(), &Identity::read(from, None)?);
+    let dir = shell_word(&setting.data);
+    let verb = if adopted.with_context(|| format!("cannot take the key in {from:?}"))? { "now" } else { "already" };
+    outln!("{dir} {verb} has the new cluster key")?;
+    Ok(outln!("next: kfs-server bootstrap --data {dir}, and then kfs-server run")?)
+}
