@@ -2,10 +2,10 @@
 
 use crate::executable;
 use harness::Cluster;
+use harness::cluster::READY_BOUND;
 use harness::tree::Random;
 use std::fs::{self, File};
 use std::io::Write;
-use std::time::Duration;
 
 const LAST: u64 = 10;
 
@@ -14,9 +14,14 @@ fn content(number: u64) -> Vec<u8> {
     Random::new(number).bytes(300_000)
 }
 
-fn write(mut file: File, number: u64) {
-    file.write_all(&content(number)).and_then(|()| file.sync_all()).unwrap();
-}
+/// Opens each file at once, and writes it some time after `go` appears. Some writes thus fall between the old key's last
+/// record and the new epoch. They need their own processes: the test could not start a server with such a file open.
+const WRITERS: &str = r#"cd "$1"
+    for n in $(seq 9); do
+        { until test -e go; do sleep 0.1; done; sleep $((45 + 4 * n))e-1; cat source$n; } |
+            dd of="$2/$n" bs=1M iflag=fullblock conv=fsync & writers+=($!)
+    done
+    for writer in "${writers[@]}"; do wait $writer; done"#;
 
 #[test]
 fn a_cluster_replaces_its_key_under_a_running_mount() {
@@ -27,30 +32,31 @@ fn a_cluster_replaces_its_key_under_a_running_mount() {
         let fails = r#"fails() { ! "${@:2}" 2>said || exit 1; grep -E -- "$1" said; }"#;
         cluster.shell(&format!(r#"cd "$1"; {fails}; set -x; {script}"#)).arg(cluster.dir()).finish().unwrap();
     };
-    let create = |number: u64| File::create(mount.join(number.to_string())).unwrap();
-    write(create(0), 0);
-    let files = Vec::from_iter((1..LAST).map(create));
-    File::open(mount.path()).unwrap().sync_all().unwrap();
+    for number in 0..=LAST {
+        fs::write(cluster.dir().join(format!("source{number}")), content(number)).unwrap();
+    }
+    let write = |number: u64| {
+        let mut file = File::create(mount.join(number.to_string())).unwrap();
+        file.write_all(&content(number)).and_then(|()| file.sync_all()).unwrap();
+    };
+    write(0);
     run(
         &cluster,
         "kfs-server backup old --data data; fails 'in use' kfs-server rekey --data data
         kfs-server init --data unfinished --join data; touch unfinished/backup.incomplete",
     );
+    let writers = cluster.shell(WRITERS).arg(cluster.dir()).arg(mount.path());
+    let writers = std::thread::spawn(move || writers.finish());
+    let are_open = || (1..LAST).all(|number| mount.join(number.to_string()).exists()).then_some(());
+    harness::run::wait_for("the writers' files", READY_BOUND, are_open).unwrap();
     cluster.stop_server().unwrap();
     run(&cluster, "fails 'is active' kfs-server rekey --data data");
-    cluster.server_at(standby).stop(Duration::from_secs(60)).unwrap();
+    cluster.server_at(standby).stop(READY_BOUND).unwrap();
 
-    // Some of these writes fall between the old key's last record and the new epoch.
-    std::thread::scope(|scope| {
-        for (number, file) in (1..).zip(files) {
-            scope.spawn(move || {
-                std::thread::sleep(Duration::from_millis(4500 + 400 * number));
-                write(file, number);
-            });
-        }
-        let replaced = cluster.server_command(&["rekey"]).finish().and_then(|_| cluster.start_server());
-        replaced.inspect_err(|_| mount.kill().unwrap()).unwrap();
-    });
+    fs::write(cluster.dir().join("go"), "").unwrap();
+    cluster.server_command(&["rekey"]).finish().unwrap();
+    cluster.start_server().unwrap();
+    writers.join().unwrap().unwrap();
 
     assert!(cluster.start_server_at(standby).unwrap_err().to_string().contains("bootstrap"));
     run(
@@ -63,7 +69,7 @@ fn a_cluster_replaces_its_key_under_a_running_mount() {
     );
     cluster.start_server_at(standby).unwrap();
     cluster.stop_server().unwrap();
-    write(create(LAST), LAST);
+    write(LAST);
     let cold = cluster.mount("ann").unwrap();
     for number in 0..=LAST {
         assert!(fs::read(cold.join(number.to_string())).unwrap() == content(number), "{number}");

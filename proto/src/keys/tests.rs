@@ -139,7 +139,7 @@ fn errors_name_the_damaged_file_and_the_cause() {
     let title = "kfs cluster key, version 1";
     for (text, reason) in [
         ("", "first line"),
-        ("kfs cluster key, version 2\n", "first line"),
+        ("kfs cluster key, version 3\n", "first line"),
         (&*format!("{title}\nsecret"), "line 2"),
         (&format!("{title}\n# nothing\n"), "no line"),
         (&format!("{title}\nopaque = AAAA\nsecret = AAAA\n"), "damaged"),

@@ -42,14 +42,12 @@ pub fn read(cluster: &ClusterKey, log: &dyn Log) -> Result<LastHeartbeats, Serve
     let mut heartbeats = LastHeartbeats::default();
     // By server run: each partition's checkpointed offset, and the time of the last heartbeat.
     let mut servers: BTreeMap<[u8; 16], (BTreeMap<u32, u64>, i64)> = BTreeMap::new();
-    let mut last_foreign = None;
     let _ = scan(log, first.max(end.saturating_sub(LAST_RECORDS))..end, |record| {
         let Some(frame) = Frame::parse(record.value).ok().filter(|frame| frame.header().kind == Kind::Server) else {
             return ControlFlow::Continue(());
         };
         let (body, epoch) = (open_server_frame(cluster, &frame), frame.header().epoch);
-        // A single record may just be damaged.
-        if matches!(body, Err(SealError::Forged)) && last_foreign.replace(epoch) == Some(epoch) {
+        if matches!(body, Err(SealError::Forged)) {
             heartbeats.foreign_epoch = heartbeats.foreign_epoch.max(Some(epoch));
         }
         if let Ok(body) = body {

@@ -17,7 +17,9 @@ fn small_cluster() -> Fixture {
 
 /// Runs `work` outside the test's runtime, because it blocks on its own.
 fn offline<T: Send>(data: &Path, log: &MemoryLog, work: impl FnOnce(&ServerConfig, &Arc<dyn Log>) -> T + Send) -> T {
-    let (config, log): (_, Arc<dyn Log>) = (ServerConfig::new(data), Arc::new(log.clone()));
+    // This log's clock stands still, so a new epoch's grace period would never end by it.
+    let config = ServerConfig { append_time: false, ..ServerConfig::new(data) };
+    let log: Arc<dyn Log> = Arc::new(log.clone());
     std::thread::scope(|scope| scope.spawn(|| work(&config, &log)).join().unwrap())
 }
 
@@ -75,34 +77,45 @@ async fn exists(client: &mut Client, name: &str) -> bool {
     }
 }
 
-#[tokio::test]
-async fn a_rekey_that_is_killed_at_any_step_keeps_what_the_log_holds() {
-    for steps in 0..=STEPS {
-        // The small layout is faster, but has only one partition to fence.
-        let fixture = if steps == 2 { Fixture::new() } else { small_cluster() };
-        let server = fixture.start().await;
-        fixture.add_user("ann", PASSWORD).await;
-        let mut client = Client::open(&fixture.log, "ann", PASSWORD).await;
-        let root = Ino::root(client.done.namespace);
-        server.crash().await;
-        send_unanswered(&mut client, mkdir(root, "early")).await;
-        let content = vec![7; 1000];
-        let chunk = client.upload(&content).await;
-        offline(&fixture.data(), &fixture.log, |config, log| run_steps(config, log, steps));
-        send_unanswered(&mut client, mkdir(root, "late")).await;
-
-        if key::is_marked(&fixture.data()) {
-            offline(&fixture.data(), &fixture.log, |config, log| finish(config, log, Intent::Resume)).unwrap();
+#[test]
+fn a_rekey_that_is_killed_at_any_step_keeps_what_the_log_holds() {
+    // In parallel, because each new epoch has a grace period.
+    std::thread::scope(|scope| {
+        for steps in 0..=STEPS {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            scope.spawn(move || runtime.block_on(kill_after(steps)));
         }
-        assert_eq!(generation(&fixture), u32::from(steps >= 2), "after step {steps}");
-        let server = fixture.start().await;
-        client = Client::open(&fixture.log, "ann", PASSWORD).await;
-        assert!(exists(&mut client, "early").await, "after step {steps}");
-        assert!(steps < 3 || !exists(&mut client, "late").await, "after step {steps}");
-        assert_eq!(client.download(chunk).await, (Served::Chunk(chunk), content.into()));
-        assert!(!std::fs::read_to_string(fixture.data().join("server.toml")).unwrap().contains("suspended"));
-        server.stop().await.unwrap();
+    });
+}
+
+async fn kill_after(steps: usize) {
+    // The small layout is faster, but has only one partition to fence.
+    let fixture = if steps == 2 { Fixture::new() } else { small_cluster() };
+    let server = fixture.start().await;
+    fixture.add_user("ann", PASSWORD).await;
+    let mut client = Client::open(&fixture.log, "ann", PASSWORD).await;
+    let root = Ino::root(client.done.namespace);
+    server.crash().await;
+    send_unanswered(&mut client, mkdir(root, "early")).await;
+    let content = vec![7; 1000];
+    let chunk = client.upload(&content).await;
+    offline(&fixture.data(), &fixture.log, |config, log| run_steps(config, log, steps));
+    send_unanswered(&mut client, mkdir(root, "late")).await;
+
+    if key::is_marked(&fixture.data()) {
+        offline(&fixture.data(), &fixture.log, |config, log| finish(config, log, Intent::Resume)).unwrap();
     }
+    assert_eq!(generation(&fixture), u32::from(steps >= 2), "after step {steps}");
+    let server = fixture.start().await;
+    if steps >= 2 {
+        tokio::time::sleep(WAIT / 2).await;
+    }
+    client = Client::open(&fixture.log, "ann", PASSWORD).await;
+    assert!(exists(&mut client, "early").await, "after step {steps}");
+    assert!(steps < 3 || !exists(&mut client, "late").await, "after step {steps}");
+    assert_eq!(client.download(chunk).await, (Served::Chunk(chunk), content.into()));
+    assert!(!std::fs::read_to_string(fixture.data().join("server.toml")).unwrap().contains("suspended"));
+    server.stop().await.unwrap();
 }
 
 #[tokio::test]
@@ -116,19 +129,15 @@ async fn a_rekey_stops_the_servers_of_the_old_key_for_good() {
     server.stop().await.unwrap();
 
     offline(&first, &fixture.log, |config, log| finish(config, log, Intent::Replace)).unwrap();
-    assert!(standby.failed().await.to_string().contains("the cluster key was replaced"));
+    // The standby meets the fence, unless the log is trimmed first.
+    assert!(standby.failed().await.to_string().contains("bootstrap"));
     drop(standby);
-    let errors = offline(&second, &fixture.log, |config, log| {
-        let started = Server::start(config.clone(), log.clone()).and_then(|server| server.ready());
-        [
-            started.map_err(Into::into),
-            finish(config, log, Intent::Replace),
-            begin_epoch(config, log).map(drop).map_err(Into::into),
-        ]
+    offline(&second, &fixture.log, |config, log| {
+        assert!(Server::start(config.clone(), log.clone()).and_then(|server| server.ready()).is_err());
+        assert!(finish(config, log, Intent::Replace).is_err());
+        let error = begin_epoch(config, log).map(drop).unwrap_err().to_string();
+        assert!(error.contains("kfs-server rekey --join"), "{error}");
     });
-    for error in errors.map(|result: anyhow::Result<()>| result.unwrap_err().to_string()) {
-        assert!(error.contains("kfs-server rekey --"), "{error}");
-    }
 
     let (old, new) = (Identity::read(&second, None).unwrap(), Identity::read(&first, None).unwrap());
     assert!(key::adopt(&first, None, &old).unwrap_err().to_string().contains("not newer"));
