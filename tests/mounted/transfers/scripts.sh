@@ -169,6 +169,15 @@ differs was-dir remote-only was-dir/f differs was-file"
     cp credential get/secret
     k get -rT --delete /cp get
     same "$(names get)" 'f secret was-file/f'
+
+    # A source that replaces a directory is read before the extra files go.
+    files late/{extra,swapped/f}
+    k put -r late /late
+    rm -r late/{extra,swapped}
+    files late/swapped
+    chmod 0 late/swapped
+    fails 'cannot read late/swapped' limited put -rT --delete late /late
+    k stat /late/extra
 }
 
 test_selection() {

@@ -66,6 +66,7 @@ impl<'a> Copier<'a> {
             let parent = self.home.open(&path_of(&item.target[..item.target.len() - 1])).await?;
             self.copy(&parent, vec![Item { existing: self.find(&path).await?, ..item }], &mut dirs).await?;
         }
+        run.delete_extras().await?;
         let set_mtime = async |(target, (uploader, ino, mtime)): (&Vec<Name>, &(Uploader, Ino, Option<Time>))| {
             let change = AttrChange { mtime: *mtime, ..AttrChange::default() };
             Ok(uploader.set_attributes(*ino, change).await.map_err(RemoteError::call(&path_of(target)))?)

@@ -118,6 +118,7 @@ pub async fn get(
         }
     }
     get.download_all().await?;
+    run.delete_extras().await?;
     for Item { source, target, .. } in &get.dirs {
         run.failures.check(get.keep_mtime(target, &source.entry.attr).with_context(|| unwritable(target)))?;
     }

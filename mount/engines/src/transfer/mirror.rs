@@ -28,7 +28,13 @@ pub(super) struct Mirror {
     kept: RefCell<BTreeSet<PathBuf>>,
     /// Sources that may lie inside the target.
     sources: RefCell<BTreeSet<Ino>>,
+    /// Targets that are in the way of a source of the other type.
+    displaced: RefCell<BTreeSet<PathBuf>>,
+    /// The entries that wait until those sources are copied too.
+    extras: RefCell<Extras>,
 }
+
+type Extras = BTreeMap<PathBuf, Stored>;
 
 /// A directory at the target.
 struct Dir {
@@ -68,18 +74,20 @@ impl Mirror {
         self.sources.borrow_mut().extend(self.is_on.get().then_some(ino));
     }
 
-    /// For a directory that is in the way of a file, or the reverse. If this returns true, the entry is deleted with
-    /// the others, and the caller then copies its source.
+    /// For a directory that is in the way of a file, or the reverse. If this returns true, [`Mirror::make_room`]
+    /// deletes the entry, and the caller then copies its source.
     pub fn displace(&self, target: &Path) -> bool {
         self.dirs.borrow().iter().any(|dir| target.parent() == Some(&dir.target))
             && self.kept.borrow_mut().remove(target)
+            && self.displaced.borrow_mut().insert(target.to_owned())
     }
 
-    pub async fn delete(&self, run: &Run<'_>) -> Result<()> {
+    /// Finds all entries to delete, and deletes the displaced ones.
+    pub async fn make_room(&self, run: &Run<'_>) -> Result<()> {
         if !self.is_on.take() {
             return Ok(());
         }
-        let (dirs, mut extras, mut spared) = (self.dirs.take(), BTreeMap::new(), BTreeSet::new());
+        let (dirs, mut extras, mut spared) = (self.dirs.take(), Extras::new(), BTreeSet::<PathBuf>::new());
         if !run.failures.is_empty() {
             let outcome = if run.options.dry_run { "extra files are not listed" } else { "nothing was deleted" };
             run.reporter.notice(format!("{outcome}, because a path has failed"));
@@ -99,7 +107,26 @@ impl Mirror {
             Ok(())
         };
         walk(dirs, &ProgressBar::hidden(), visit, add).await?;
-        let mut extras = Vec::from_iter(extras.iter().filter(|(target, _)| !spared.contains(*target)));
+        extras.retain(|target, _| !spared.contains(target));
+        let displaced = self.displaced.take();
+        let (in_the_way, rest): (Extras, Extras) =
+            extras.into_iter().partition(|(target, _)| target.ancestors().any(|path| displaced.contains(path)));
+        self.extras.replace(rest);
+        Mirror::remove_all(&in_the_way, run).await
+    }
+
+    /// Deletes the entries that [`Mirror::make_room`] has left.
+    pub async fn delete(&self, run: &Run<'_>) -> Result<()> {
+        let extras = self.extras.take();
+        if !extras.is_empty() && !run.failures.is_empty() {
+            run.reporter.notice("the extra files stay, because a path has failed".to_owned());
+            return Ok(());
+        }
+        Mirror::remove_all(&extras, run).await
+    }
+
+    async fn remove_all(extras: &Extras, run: &Run<'_>) -> Result<()> {
+        let mut extras = Vec::from_iter(extras);
         // All files go at once, and then the directories from the bottom up.
         let step = |(target, extra): &(&PathBuf, &Stored)| extra.is_dir().then(|| Reverse(target.iter().count()));
         extras.sort_by_key(step);

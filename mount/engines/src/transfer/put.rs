@@ -185,6 +185,7 @@ impl<'a> Command<'a> {
                 false => _ = run.failures.check(self.upload_alone(&home.enter(&entry.target).await?, entry).await)?,
             }
         }
+        run.delete_extras().await?;
         let set_mtime = async |(uploader, ino, dir): (Uploader, Ino, Entry)| {
             let change = AttrChange { mtime: Some(mtime_of(&dir.meta)), ..AttrChange::default() };
             Ok(uploader.set_attributes(ino, change).await.map_err(RemoteError::call(&dir.target))?)

@@ -174,11 +174,17 @@ impl<'a> Run<'a> {
         Ok(pipeline(paths.into_iter().map(&checked)).await?.into_iter().flatten().collect())
     }
 
-    /// Call this once all files are copied. It names the listed paths that `source` lacks, and then applies `--delete`.
+    /// Call this once only displaced files are left to copy. It names the listed paths that `source` lacks, and then
+    /// deletes what is in the way.
     pub async fn complete(&self, source: &OsStr) -> Result<()> {
         for path in self.options.files_from.iter().flat_map(|list| list.take_unseen()) {
             self.failures.add(RemoteError::NotFound { path: shown(Path::new(source).join(path)) }.into());
         }
+        Box::pin(self.mirror.make_room(self)).await
+    }
+
+    /// Applies `--delete`. Call this once all files are copied.
+    pub async fn delete_extras(&self) -> Result<()> {
         Box::pin(self.mirror.delete(self)).await
     }
 }
