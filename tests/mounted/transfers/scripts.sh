@@ -217,6 +217,10 @@ test_selection() {
     kfs-server user add transfer-member --data "$DATA" --password-file <(echo unstretched test password)
     k share /escapes transfer-member
     fails 'leads out of its home or share' k cp -L /escapes/private /escapes/copy
+    # A pattern for directories spares a shared folder.
+    mkdir empty
+    k put -rT --delete --dry-run --exclude escapes/ empty / >planned
+    same "$(grep -xE 'deleting /(escapes|outside)' planned)" 'deleting /outside'
 }
 
 test_queries() {

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::Ino;
-use proto::message::{Delete, FileKind, Op};
+use proto::message::{Attr, Delete, FileKind, Op};
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +48,7 @@ struct Dir {
 /// An entry of a [`Dir`].
 enum Stored {
     Local(Box<Metadata>),
-    Remote { tree: Tree, ino: Ino, delete: Delete },
+    Remote { tree: Tree, attr: Box<Attr>, delete: Delete },
 }
 
 impl Mirror {
@@ -153,7 +153,13 @@ impl Mirror {
             }
             let (is_protected, remote) = match &stored {
                 Stored::Local(meta) => (dir.scope.is_own_file(&target, meta), None),
-                Stored::Remote { tree, ino, .. } => (self.sources.borrow().contains(ino), Some((tree.clone(), *ino))),
+                Stored::Remote { tree, attr, .. } => {
+                    // A link to a share stands for a directory.
+                    let is_excluded_share = attr.kind == FileKind::Symlink
+                        && run.options.excludes(&dir.scope.top, &source, true)
+                        && tree.is_share_link(attr).await?;
+                    (is_excluded_share || self.sources.borrow().contains(&attr.ino), Some((tree.clone(), attr.ino)))
+                }
             };
             let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
             let stays = is_protected
@@ -179,7 +185,7 @@ impl Dir {
             let (dir, file_name) = (*dir, OsStr::from_bytes(name.as_bytes()).to_owned());
             let delete =
                 if attr.kind == FileKind::Dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-            (file_name, Stored::Remote { tree: tree.clone(), ino: attr.ino, delete })
+            (file_name, Stored::Remote { tree: tree.clone(), attr: Box::new(attr), delete })
         });
         Ok(entries.collect())
     }
