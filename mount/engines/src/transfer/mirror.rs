@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -146,13 +147,15 @@ impl Mirror {
     /// Outputs the entries of `dir` that have no source, with `None` for those that stay.
     async fn visit(&self, dir: &Dir, run: &Run<'_>) -> Result<Visited<Dir, Vec<(PathBuf, Option<Stored>)>>> {
         let (mut found, mut children) = (Vec::new(), Vec::new());
-        for (name, stored) in dir.list().await.with_context(|| format!("cannot list {}", shown(&dir.target)))? {
+        let listed = dir.list().await.with_context(|| format!("cannot list {}", shown(&dir.target)))?;
+        let respelled = if dir.remote.is_none() { self.respelled(&dir.target, &listed) } else { BTreeSet::new() };
+        for (name, stored) in listed {
             let (source, target, name) = (dir.source.join(&name), dir.target.join(&name), name.as_bytes());
             if self.kept.borrow().contains(&target) {
                 continue;
             }
             let (is_protected, remote) = match &stored {
-                Stored::Local(meta) => (dir.scope.is_own_file(&target, meta), None),
+                Stored::Local(meta) => (respelled.contains(&meta.ino()) || dir.scope.is_own_file(&target, meta), None),
                 Stored::Remote { tree, attr, .. } => {
                     // A link to a share stands for a directory.
                     let is_excluded_share = attr.kind == FileKind::Symlink
@@ -172,6 +175,15 @@ impl Mirror {
             found.push((target, (!stays).then_some(stored)));
         }
         Ok(Visited { output: Some(found), children })
+    }
+
+    /// The inodes of the local targets in `dir` that are listed under another name, because the filesystem ignores case.
+    fn respelled(&self, dir: &Path, listed: &[(OsString, Stored)]) -> BTreeSet<u64> {
+        let kept = self.kept.borrow();
+        let listed = BTreeSet::from_iter(listed.iter().map(|(name, _)| dir.join(name)));
+        let below = kept.range(dir.to_path_buf()..).take_while(|path| path.starts_with(dir));
+        let unlisted = below.filter(|path| path.parent() == Some(dir) && !listed.contains(path.as_path()));
+        unlisted.filter_map(|path| path.symlink_metadata().ok()).map(|meta| meta.ino()).collect()
     }
 }
 
