@@ -1,7 +1,7 @@
 //! `--delete`: removes from a transfer's target directories what their sources lack.
 //!
-//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share by
-//! itself. An excluded path stays, and so do the directories that lead to it.
+//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share or
+//! mount by itself. An excluded path stays, and so do the directories that lead to it.
 
 use super::Action;
 use super::run::{Run, Scope};
@@ -169,6 +169,11 @@ impl Mirror {
                 || is_in_use
                 || dir.scope.is_own_path(&source)
                 || run.options.excludes(&dir.scope.top, &source, stored.is_dir());
+            let is_mounted = !stays && stored.is_mounted_in(&dir.target);
+            if is_mounted {
+                run.reporter.notice(format!("not deleting {}: it is another filesystem", shown(&target)));
+            }
+            let stays = stays || is_mounted;
             if !stays && stored.is_dir() {
                 children.push(Dir { scope: Rc::clone(&dir.scope), source, target: target.clone(), remote });
             }
@@ -209,6 +214,11 @@ impl Stored {
             Stored::Local(meta) => meta.is_dir(),
             Stored::Remote { delete, .. } => matches!(delete, Delete::Rmdir { .. }),
         }
+    }
+
+    fn is_mounted_in(&self, dir: &Path) -> bool {
+        let Stored::Local(meta) = self else { return false };
+        meta.is_dir() && dir.metadata().is_ok_and(|parent| parent.dev() != meta.dev())
     }
 
     async fn remove(&self, path: &Path) -> Result<()> {
