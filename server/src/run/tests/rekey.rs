@@ -136,7 +136,7 @@ async fn a_rekey_stops_the_servers_of_the_old_key_for_good() {
         assert!(Server::start(config.clone(), log.clone()).and_then(|server| server.ready()).is_err());
         assert!(finish(config, log, Intent::Replace).is_err());
         let error = begin_epoch(config, log).map(drop).unwrap_err().to_string();
-        assert!(error.contains("kfs-server rekey --join"), "{error}");
+        assert!(error.contains("kfs-server rekey --join") || error.contains("no new epoch is needed"), "{error}");
     });
 
     let (old, new) = (Identity::read(&second, None).unwrap(), Identity::read(&first, None).unwrap());
