@@ -72,11 +72,12 @@ impl Namespaces {
     pub async fn open(
         remote: &Remote,
         pairing: &Pairing,
+        is_init: bool,
         state: &mut State,
         events: Option<Arc<Events>>,
     ) -> Result<Namespaces> {
         let mut keys = ShareKeys::load(state)?;
-        keys.check(&remote.client)?;
+        keys.check_root(&remote.client, is_init)?;
         let mut top = Namespace::new(Tree::clone(remote), &pairing.tag);
         if let Some(events) = events.clone() {
             top.follow(remote.feed_path(&pairing.remote)?, RelPath::default(), &events).await?;

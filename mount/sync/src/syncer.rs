@@ -84,7 +84,7 @@ impl<'a> Syncer<'a> {
         let events = args.keeps_running().then(|| Arc::clone(&monitor.events));
         Ok(Syncer {
             args,
-            remote: Namespaces::open(remote, &pairing, &mut state, events.clone()).await?,
+            remote: Namespaces::open(remote, &pairing, args.init.is_some(), &mut state, events.clone()).await?,
             transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
             saved_selection: pairing.choices.only.clone(),
             pairing,
