@@ -38,7 +38,8 @@ pub async fn watch(
             && !unheld.is_empty()
             && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))
         {
-            for share in shares.iter() {
+            // No mount writes to an unfinished share. It may be created again, so its key must not be pinned.
+            for share in shares.iter().filter(|share| share.is_committed || share.role.is_none()) {
                 if let Err(error) = settle(&home, share, &journals).await {
                     tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
                     settled = None;
