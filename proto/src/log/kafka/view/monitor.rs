@@ -85,8 +85,9 @@ impl Monitor {
         current.filter_map(|member| member.callbacks.sockets.latest_reply()).max().map(|(_, address)| address)
     }
 
+    /// Includes the probe, which is no member.
     pub(super) fn clients(&self) -> usize {
-        self.members().len()
+        self.members().len() + usize::from(self.needs_probe())
     }
 
     pub(super) fn has_trouble(&self) -> bool {
