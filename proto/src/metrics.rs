@@ -97,7 +97,7 @@ impl Scrape {
     /// The faults of Kafka's partitions that this process knows of, and its throttling.
     pub fn kafka_faults(&self) {
         let delay_ms = crate::log::kafka::incidents::last_throttle().map_or(0, |(throttle, _)| throttle.delay_ms);
-        let help = "The latest delay that a Kafka quota imposed in the last five minutes.";
+        let help = "A recent long delay that a Kafka quota imposed, for five minutes.";
         self.gauge("kfs_kafka_throttle_seconds", help, delay_ms as f64 / 1000.0);
         let options = Opts::new("kfs_kafka_partition_fault", "A partition that is impaired because of this broker.");
         let series = register(&self.0, GaugeVec::new(options, &["topic", "partition", "broker", "cause"]));

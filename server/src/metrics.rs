@@ -7,8 +7,8 @@ use crate::run::{Probe, Progress};
 use backlog::Backlog;
 use kfs_machine::Problem;
 use proto::log::Log;
-use proto::log::kafka::KafkaSettings;
 use proto::log::kafka::faults::{self, Fault};
+use proto::log::kafka::{KafkaSettings, incidents};
 use proto::message::{DiskRoom, ExpiryReason};
 use proto::metrics::{Counter, Endpoint, Latency, Scrape, Source};
 use std::io;
@@ -101,7 +101,10 @@ impl Source for ServerMetrics {
     }
 
     fn health_warnings(&self) -> Vec<String> {
-        faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()))
+        let mut warnings = faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()));
+        let throttled = "a Kafka quota throttles this server; ask for a higher one";
+        warnings.extend(incidents::last_throttle().map(|_| throttled.to_owned()));
+        warnings
     }
 }
 
@@ -116,9 +119,11 @@ fn role_and_warning(progress: &Progress) -> &'static str {
         Some(Problem::Full | Problem::LowDisk) => page!("\nwarning: this server is low on space; enlarge its storage"),
         Some(Problem::Lagging) => page!("\nwarning: this server is over 30 s behind the log; check its load and link"),
         Some(Problem::RestorePoints) => page!("\nwarning: cannot write or delete restore points; see the log"),
-        Some(Problem::Throttled) => page!("\nwarning: a Kafka quota throttles this server; ask for a higher one"),
-        None if progress.has_troubled_peer => page!("\nwarning: another server has a problem; see `kfs-server status`"),
-        None => page!(""),
+        // Throttling has a line of its own, so that another warning does not hide it.
+        Some(Problem::Throttled) | None if progress.has_troubled_peer => {
+            page!("\nwarning: another server has a problem; see `kfs-server status`")
+        }
+        Some(Problem::Throttled) | None => page!(""),
     }
 }
 

@@ -31,7 +31,7 @@ pub fn last_refusal() -> Option<(LogError, Duration)> {
     REFUSAL.get()
 }
 
-/// The latest throttling, and its age.
+/// The longest delay in the latest minute of throttling, and its age.
 pub fn last_throttle() -> Option<(Throttle, Duration)> {
     THROTTLE.get()
 }
@@ -68,7 +68,9 @@ impl Throttling {
         for throttling in [Some(self), is_consumer.then_some(&READING)].into_iter().flatten() {
             *throttling.latest() = Some((Duration::from_millis(delay_ms.into()), Instant::now()));
         }
-        if THROTTLE.set(Throttle { client_id: client_id.to_owned(), delay_ms: delay_ms.into() }) {
+        // A quota's delays vary widely, and the last one is often short.
+        let longer = THROTTLE.get().filter(|(shown, age)| shown.delay_ms > delay_ms.into() && *age < LOG_INTERVAL);
+        if longer.is_none() && THROTTLE.set(Throttle { client_id: client_id.to_owned(), delay_ms: delay_ms.into() }) {
             tracing::warn!("Kafka throttles the client {client_id} by {delay_ms} ms; ask for a higher Kafka quota");
         }
     }
