@@ -12,6 +12,9 @@ use crate::log::kafka::sockets::Direction;
 use rdkafka::producer::{Producer as _, PurgeConfig};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+/// Beyond this many records, sending them takes the producer's own client longer than reconnecting.
+const MAX_FIRST_BACKLOG: i32 = 6;
+
 pub(super) struct Lanes(Mutex<State>);
 
 struct State {
@@ -49,11 +52,11 @@ impl Lanes {
                 Some(Arc::new(lane))
             }
         });
-        if state.pool.lanes().len() > before {
-            // The purged records are sent again, and so spread over the new lanes too.
-            for client in std::iter::once(&first).chain(&*state.pool.lanes()) {
-                client.producer.purge(PurgeConfig::default().queue().non_blocking());
-            }
+        let has_grown = state.pool.lanes().len() > before && !state.pool.is_opening();
+        if has_grown && first.producer.in_flight_count() > MAX_FIRST_BACKLOG {
+            // The purged records are sent again, and so spread over the lanes. librdkafka reconnects if it was in the
+            // middle of one, so a lane, which that would end, is never purged.
+            first.producer.purge(PurgeConfig::default().queue().non_blocking());
         }
     }
 
