@@ -91,7 +91,8 @@ fn a_login_needs_no_flags_survives_passwd_and_ends_with_logout() {
 fn a_revoked_device_loses_access_and_keeps_its_unsent_data() {
     in_own_process(|| {
         let (cluster, user) = (shared(), "revoking");
-        cluster.user_add(user).unwrap();
+        // Under a quota, the write below would need the server.
+        cluster.user_add_with(user, &[]).unwrap();
         let (lost, desk) = (Device::new(cluster), Device::new(cluster));
         lost.login(user, "lost").finish().unwrap();
         desk.login(user, "desk").finish().unwrap();
@@ -168,7 +169,7 @@ fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
 #[test]
 fn revoking_a_device_prints_commands_that_undo_its_actions() {
     let (cluster, user) = (shared(), "robbed");
-    [user, "fence"].into_iter().for_each(|name| cluster.user_add(name).unwrap());
+    [user, "fence"].into_iter().for_each(|name| cluster.user_add_unprotected(name).unwrap());
     let (lost, desk) = (Device::new(cluster), Device::new(cluster));
     lost.login(user, "lost").finish().unwrap();
     desk.login(user, "desk").finish().unwrap();

@@ -2,10 +2,11 @@
 
 use crate::shared;
 use crate::shares::{User, mount};
+use harness::setup::SHARE_LINKS;
 
 #[test]
 fn sharing_refuses_until_history_has_space_for_the_original() {
-    let owner = User::new("roomowner");
+    let owner = User::unprotected("roomowner", SHARE_LINKS);
     shared().user_add("roompeer").unwrap();
     shared().server_command(&["user", "history", "roomowner", "--limit", "1M"]).finish().unwrap();
     let body = r#"mkdir team; for file in team/film old; do head -c 600K /dev/urandom > $file; done
@@ -18,7 +19,7 @@ fn sharing_refuses_until_history_has_space_for_the_original() {
 
 #[test]
 fn sharing_waits_for_writers_on_any_mount_and_names_those_that_stay() {
-    let owner = User::new("busyowner");
+    let owner = User::with_options("busyowner", SHARE_LINKS);
     shared().user_add("busypeer").unwrap();
     let other = mount("busyowner", &owner.state, "");
     let body = r#"mkdir -p team/sub; touch team/{read,sub/idle}

@@ -7,7 +7,7 @@ use harness::tree::{self, Depth};
 
 #[test]
 fn a_view_shows_the_past_read_only_until_it_is_purged() {
-    let (user, scratch) = (User::new("browser"), Scratch::new("source"));
+    let (user, scratch) = (User::unprotected("browser", "rw"), Scratch::new("source"));
     let source = scratch.join("tree");
     tree::make(&source, 20, 75).unwrap();
     let body = r#"

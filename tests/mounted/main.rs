@@ -96,6 +96,12 @@ fn mounted(user: &str) -> Mount {
     shared().mount(user).expect("the user can mount")
 }
 
+/// [`mounted`] for a test that erases history.
+fn mounted_unprotected(user: &str) -> Mount {
+    shared().user_add_unprotected(user).expect("the user can be added");
+    shared().mount(user).expect("the user can mount")
+}
+
 /// Parses a numeric environment variable. Returns `None` if it is not set.
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))

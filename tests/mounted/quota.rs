@@ -40,7 +40,8 @@ fn df(dir: &Path) -> (u64, u64, u64) {
 
 #[test]
 fn writes_report_the_quota_and_removal_frees_it() {
-    let one = mounted("quota");
+    shared().user_add_with("quota", &[]).unwrap();
+    let one = shared().mount("quota").unwrap();
     let other = shared().mount("quota").unwrap();
     assert!(quota("quota", &[]).contains("0 bytes (no limit), 1 inodes (no limit)"));
     let text = quota("quota", &["--bytes", "4M"]);
@@ -125,7 +126,7 @@ fn the_inode_quota_applies_to_mounts_and_kfs_put() {
 #[test]
 fn invalid_quota_arguments_are_refused() {
     let cluster = shared();
-    cluster.user_add("quota-bad").unwrap();
+    cluster.user_add_with("quota-bad", &[]).unwrap();
     for (arg, word) in [
         ("--bytes=much", "is not a size"),
         ("--bytes=-1", "is not a size"),

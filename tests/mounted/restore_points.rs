@@ -27,7 +27,7 @@ fn every_kept_point_restores_from_the_bucket_and_the_recovery_key() {
     old.run_args = schedule("1d", "2");
     old.init_and_start().unwrap();
     wait_for_points(&mut old, 1);
-    ["ann", "bob"].iter().for_each(|user| old.user_add(user).unwrap());
+    ["ann", "bob"].iter().for_each(|user| old.user_add_unprotected(user).unwrap());
     change_files(&old, 1);
     request_point(&mut old, 2);
     let first_pack = minio.packs().unwrap().remove(0);

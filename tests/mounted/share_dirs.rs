@@ -1,7 +1,7 @@
 //! The mount option `share_dirs`.
 
 use crate::shared;
-use crate::shares::{User, mount, mount_with};
+use crate::shares::{User, mount_with};
 use harness::{Cluster, Mount, sh};
 
 /// A user who has shared `work/team` with `NAME2`.
@@ -15,6 +15,11 @@ fn owner(name: &'static str) -> User {
 
 fn mount_again(name: &str, user: &User, path: &str) -> Mount {
     mount_with(name, &user.state, path, "share_dirs")
+}
+
+/// A mount without the option.
+fn mount(name: &str, state: &harness::Scratch, path: &str) -> Mount {
+    mount_with(name, state, path, harness::setup::SHARE_LINKS)
 }
 
 #[test]

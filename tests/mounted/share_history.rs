@@ -24,7 +24,7 @@ fn versions_deleted_names_and_watch_name_their_authors() {
 
 #[test]
 fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
-    let [owner, member] = ["partowner", "partmember"].map(User::new);
+    let [owner, member] = ["partowner", "partmember"].map(|name| User::unprotected(name, "rw"));
     let body = r#"mkdir team; kfs share team partmember --rw; echo one > team/plan
         kfs snapshot create daily; echo two > team/plan; grep one team/.kfs-history/daily/plan
         long=$(printf 'x%.0s' $(seq 128)); kfs snapshot create $long --at daily

@@ -2,6 +2,7 @@
 
 use crate::{in_own_process, shared};
 use harness::cluster::READY_BOUND;
+use harness::setup::SHARE_LINKS;
 use harness::tree::{self, Depth};
 use harness::{Mount, Scratch, run, sh};
 use std::fs::{self, File};
@@ -24,6 +25,16 @@ impl User {
 
     pub fn with_options(name: &'static str, options: &str) -> User {
         shared().user_add(name).unwrap();
+        User::mounted(name, options)
+    }
+
+    /// A user who may erase history.
+    pub fn unprotected(name: &'static str, options: &str) -> User {
+        shared().user_add_unprotected(name).unwrap();
+        User::mounted(name, options)
+    }
+
+    fn mounted(name: &'static str, options: &str) -> User {
         let state = Scratch::new("state");
         User { name, mount: mount_with(name, &state, "", options), state }
     }
@@ -51,7 +62,7 @@ pub fn mount(user: &str, state: &Scratch, path: &str) -> Mount {
 pub fn mount_with(user: &str, state: &Scratch, path: &str, options: &str) -> Mount {
     let dir = shared().mountpoint().unwrap();
     let mut command = shared().command("kfs-mount");
-    command.args(["-o", options]);
+    command.args(["-o", &harness::setup::mount_options(options)]);
     command.env("XDG_STATE_HOME", state.path()).env("KFS_PASSWORD_FILE", shared().password_file(user));
     harness::command::run(command.arg(shared().source(user) + path).arg(&dir), READY_BOUND).unwrap().done().unwrap();
     Mount::at(&dir).expect("is mounted")
@@ -158,7 +169,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
 
 #[test]
 fn refused_shares_are_explained_and_change_nothing() {
-    let owner = User::new("refused");
+    let owner = User::with_options("refused", SHARE_LINKS);
     shared().user_add("refusedpeer").unwrap();
     shared().server_command(&["user", "quota", "refused", "--bytes", "1M"]).finish().unwrap();
     let body = r#"peer=refusedpeer; mkdir -p a/b/c other/b large; echo x > a/b/file; head -c 600K /dev/urandom > large/file

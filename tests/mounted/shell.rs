@@ -3,11 +3,12 @@
 use crate::shared;
 use crate::shares::User;
 use harness::Scratch;
+use harness::setup::SHARE_LINKS;
 use serde_json::Value;
 
 #[test]
 fn a_script_browses_and_transfers_from_its_working_directory() {
-    let user = User::new("browser");
+    let user = User::with_options("browser", SHARE_LINKS);
     shared().user_add("browserpeer").unwrap();
     let script = r#"
         mkdir -p 'my docs/sub' team $T/in/tree; kfs share team browserpeer

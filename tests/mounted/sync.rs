@@ -37,9 +37,16 @@ struct User {
 
 impl User {
     fn add(cluster: &Cluster, name: &str) -> User {
+        let user = User::unprotected(cluster, name);
+        cluster.protect_history(name).unwrap();
+        user
+    }
+
+    fn unprotected(cluster: &Cluster, name: &str) -> User {
         let (home, password) = (Scratch::new("sync"), cluster.password_file(name));
         fs::write(&password, Cluster::password(name)).unwrap();
-        let add = cluster.server_command(&["user", "add", name]).arg("--password-file").arg(password);
+        let add =
+            cluster.server_command(&["user", "add", name, "--quota", "100G"]).arg("--password-file").arg(password);
         add.arg("--credential").arg(home.join("cred")).finish().unwrap();
         User { home, program: cluster.programs().dir().join("kfs"), config: cluster.dir().join("config.toml") }
     }

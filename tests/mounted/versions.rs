@@ -29,7 +29,7 @@ fn start_held_back(cluster: &Cluster, version: &str) -> Process {
     let mut command = cluster.server_command(&["run", "--machine-version", version]).command;
     let server = Process::start("kfs-server", &mut command, &cluster.dir().join("held.log")).unwrap();
     run::wait_for("the server", READY_BOUND, || server.output().contains("ready").then_some(())).unwrap();
-    cluster.user_add("ann").unwrap();
+    cluster.user_add_unprotected("ann").unwrap();
     server
 }
 
@@ -94,7 +94,7 @@ fn saves_by_vim_sed_rsync_and_append_each_make_a_version() {
 
 #[test]
 fn bad_requests_are_explained_and_change_nothing() {
-    let mount = mounted("badwhen");
+    let mount = crate::mounted_unprotected("badwhen");
     shared().server_command(&["user", "quota", "badwhen", "--bytes", "1M"]).finish().unwrap();
     let body = r#"
         head -c 700K /dev/urandom > file; kfs snapshot create s
@@ -136,7 +136,7 @@ fn a_held_back_cluster_asks_for_an_upgrade_and_has_versions_after_it() {
 #[test]
 fn a_snapshot_mount_survives_a_purge_and_pack_rewriting() {
     let (mut cluster, copy) = (Cluster::start_on(&executable(), Broker::shared, None).unwrap(), Scratch::new("copy"));
-    cluster.user_add("ann").unwrap();
+    cluster.user_add_unprotected("ann").unwrap();
     let live = cluster.mount("ann").unwrap();
     // The holes leave a quarter of every pack in use.
     let body = r#"

@@ -21,6 +21,7 @@ fn artifact(path: &str) -> PathBuf {
 
 /// A running cluster with one user, set up by `programs`.
 fn cluster_of(programs: Programs) -> Cluster {
+    harness::setup::use_bare();
     let mut cluster = Cluster::bare(EXECUTABLE, Broker::shared).unwrap();
     cluster.use_programs(programs);
     cluster.init_and_start().unwrap();

@@ -197,12 +197,12 @@ impl Cluster {
         self.dir.join(format!("{user}.password"))
     }
 
-    /// Adds a user and writes the password to [`Cluster::password_file`].
-    pub fn user_add(&self, user: &str) -> Result<()> {
+    /// Runs only `user add` with `args`, and writes the password to [`Cluster::password_file`].
+    pub fn user_add_with(&self, user: &str, args: &[&str]) -> Result<()> {
         let file = self.password_file(user);
         std::fs::write(&file, format!("{}\n", Cluster::password(user)))?;
         std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
-        self.server_command(&["user", "add", user]).arg("--password-file").arg(&file).finish()?;
+        self.server_command(&[&["user", "add", user], args].concat()).arg("--password-file").arg(&file).finish()?;
         Ok(())
     }
 
@@ -258,6 +258,7 @@ impl Cluster {
 
     /// `kfs-mount -o OPTIONS USER@BROKERS DIR` with the user's password, not yet run.
     pub fn mount_command(&self, user: &str, options: &str, dir: &Path) -> Invocation {
+        let options = crate::setup::mount_options(options);
         let comma = if options.is_empty() { "" } else { "," };
         let mut command = self.command("kfs-mount");
         command.arg("-o").arg(format!("password_file={}{comma}{options}", self.password_file(user).display()));

@@ -28,6 +28,7 @@ pub mod recorded;
 pub mod run;
 pub mod servers;
 pub mod services;
+pub mod setup;
 pub mod traffic;
 pub mod tree;
 mod watchdog;

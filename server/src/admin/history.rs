@@ -5,6 +5,12 @@ use kfs_machine::{AccountRecord, Feature, PolicyChange};
 use proto::message::{HistoryUsage, UserName};
 
 impl Admin {
+    /// Protects a user's recent history in a simulated cluster.
+    #[cfg(feature = "simulation")]
+    pub async fn protect_history(&mut self, user: &UserName, protect_ms: u64) -> anyhow::Result<()> {
+        self.user_history(user, PolicyChange { limit: None, protect_ms: Some(protect_ms) }).await.map(drop)
+    }
+
     /// Changes a user's history policy, and returns the usage once the change is on the active server's disk.
     pub(crate) async fn user_history(&mut self, user: &UserName, change: PolicyChange) -> anyhow::Result<HistoryUsage> {
         self.require_version(Feature::HistoryPolicy).await?;

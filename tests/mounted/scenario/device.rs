@@ -39,7 +39,7 @@ impl Device {
 
     pub fn start(&mut self, cluster: &Cluster) -> Result<()> {
         if self.is_mount() {
-            let options = if self.user == "alice" { "noatime,share_dirs" } else { "noatime" };
+            let options = if self.user == "alice" { "noatime" } else { "noatime,share_links" };
             self.mount = Some(cluster.mount_at(self.user, options, &self.dir)?);
         } else {
             let mut sync = self.kfs(cluster, self.root, &["sync", "."]).command;

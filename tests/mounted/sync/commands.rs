@@ -122,7 +122,7 @@ fn an_overwrite_on_a_mount_arrives_after_its_close() {
 
 #[test]
 fn a_purge_names_the_copies_of_editors() {
-    let user = User::add(shared(), "agree-purge");
+    let user = User::unprotected(shared(), "agree-purge");
     user.sh("mkdir a; echo secret | tee a/{key,.key.swp,key~}");
     user.pair(&["a"]);
     user.in_folder(

@@ -5,7 +5,7 @@ use crate::shared;
 
 #[test]
 fn commands_take_local_paths_and_the_login_of_a_synced_folder() {
-    let (owner, member) = (User::add(shared(), "paths-owner"), User::add(shared(), "paths-member"));
+    let (owner, member) = (User::unprotected(shared(), "paths-owner"), User::add(shared(), "paths-member"));
     let script = r#"
         says() { said=$("${@:2}" 2>&1); grep -q -- "$1" <<<"$said"; }
         fails() { if said=$("${@:2}" 2>&1); then return 1; fi; grep -q -- "$1" <<<"$said"; }

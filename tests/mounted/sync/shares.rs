@@ -29,7 +29,7 @@ fn a_directory_keeps_syncing_after_it_is_shared() {
 
 #[test]
 fn a_folder_paired_below_a_new_share_continues_only_with_the_same_directory() {
-    let [owner, _] = ["sync-below", "sync-below-peer"].map(|name| User::add(shared(), name));
+    let [owner, _] = ["sync-below", "sync-below-peer"].map(|name| User::unprotected(shared(), name));
     owner.sh("mkdir a private; echo old | tee a/{edited,deleted,kept} private/diary");
     for (folder, remote) in [("a", "deep/docs"), ("b", "deep/docs"), ("private", "replaced")] {
         owner.output(&format!("sync {folder} --once --init /s/{remote}"));

@@ -56,7 +56,7 @@ fn small_files_arrive_on_machine_version_2() {
     let mut cluster = Cluster::bare(&crate::executable(), Broker::shared).unwrap();
     cluster.run_args = vec!["--machine-version", "2"];
     cluster.init_and_start().unwrap();
-    let user = User::add(&cluster, "small");
+    let user = User::unprotected(&cluster, "small");
     write_files(&user, 9);
     for command in COMMANDS {
         user.output(command);

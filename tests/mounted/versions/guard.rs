@@ -1,14 +1,14 @@
 //! Purges of single paths, and the protection of history.
 
 use super::script;
-use crate::{executable, mounted, shared};
+use crate::{executable, mounted, mounted_unprotected, shared};
 use harness::broker::Broker;
 use harness::tree::Random;
 use harness::{Cluster, Scratch};
 
 #[test]
 fn a_purge_removes_every_version_of_one_path_and_nothing_else() {
-    let mount = mounted("purger");
+    let mount = mounted_unprotected("purger");
     shared().user_add("purgers-guest").unwrap();
     let body = r#"
         part=.kfs-part-0123456789abcdef0123456789abcdef
@@ -37,7 +37,7 @@ fn a_purge_removes_every_version_of_one_path_and_nothing_else() {
 
 #[test]
 fn purges_account_for_the_bytes_that_a_delta_has_removed() {
-    let mount = mounted("scrubber");
+    let mount = mounted_unprotected("scrubber");
     let scratch = Scratch::new("scrubbed");
     let (local, mut content) = (scratch.path().join("data"), Random::new(1).bytes(700_000));
     for _ in 0..2 {

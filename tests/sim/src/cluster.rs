@@ -95,7 +95,7 @@ pub fn run(plan: &Plan, is_traced: bool) -> Report {
 
 /// [`run`], with a bug planted in the real code.
 pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
-    let template = template(plan.servers.count, plan.servers.supports);
+    let template = template(plan.servers.count, plan.servers.supports, plan.setup);
     simulate(plan, is_traced, bug, async |trace: &Trace| World::run(plan, template, trace).await)
 }
 

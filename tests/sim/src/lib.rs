@@ -43,4 +43,4 @@ pub use plan::{
 pub use rng::Rng;
 pub use script::{Backup, Mount, Script};
 pub use sharing::{open_share, read_file, run_sharing, write_file};
-pub use template::set_layout;
+pub use template::{Setup, set_layout};

@@ -1,7 +1,7 @@
 //! Runs many simulation seeds on all cores, or one seed with its trace. See `tests/README.md`.
 
 use clap::Parser;
-use kfs_sim::{Counts, Forwarding, Plan, Report, minimise, run, run_sharing, run_with};
+use kfs_sim::{Counts, Forwarding, Plan, Report, Setup, minimise, run, run_sharing, run_with};
 use proto::planted::Bug;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ struct Args {
     /// The topic layout: `standard` or `small`. A seed gives a different run in each.
     #[arg(long, default_value_t)]
     layout: proto::log::Layout,
-    /// With `--seed`: standbys send no downloads, as in the tests of recorded seeds.
+    /// With `--seed`: standbys send no downloads and the set-up is bare, as in the tests of recorded seeds.
     #[arg(long, requires = "seed", conflicts_with = "sharing")]
     no_forwarding: bool,
     /// Go on after a violation.
@@ -68,7 +68,7 @@ fn main() -> ExitCode {
 fn run_one(seed: u64, tries: usize, no_forwarding: bool) -> ExitCode {
     let mut plan = Plan::draw(seed);
     if no_forwarding {
-        plan.servers.forwarding = Forwarding::Never;
+        (plan.servers.forwarding, plan.setup) = (Forwarding::Never, Setup::Bare);
     }
     if tries > 0 {
         plan = minimise(&plan, None, tries);

@@ -53,7 +53,8 @@ pub async fn read(client: &Client, with_content: bool) -> Result<Vec<PastInode>>
             history(client, HistoryRequest::Purge { before: after })
                 .await
                 .map(drop)
-                .or_else(|error| ignore(error, Refusal::Stale))?;
+                .or_else(|error| ignore(error, Refusal::Stale))
+                .or_else(|error| ignore(error, Refusal::NotPermitted))?;
         }
         read_tree(client, mark, with_content, &mut inodes).await?;
         history(client, HistoryRequest::DeleteSnapshot { name: "sim".into() }).await?;

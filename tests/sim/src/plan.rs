@@ -11,6 +11,7 @@ mod servers;
 use super::bus::{Net, StalledPartitions};
 use super::counting::{self, Count};
 use super::rng::Rng;
+use super::template::Setup;
 use super::workload::Kind;
 use kfs_fs::COPIED_HERE_BYTES;
 use proto::log::Topic;
@@ -64,6 +65,7 @@ pub struct Plan {
     /// The steps of each worker of each client.
     pub clients: Vec<Vec<Vec<Step>>>,
     pub faults: Vec<Fault>,
+    pub setup: Setup,
     /// The quotas that an administrator sets, each with its time in milliseconds.
     pub quotas: Vec<(u64, Quota)>,
     /// After the workload, servers keep running until all garbage must have been collected.
@@ -362,6 +364,10 @@ impl Plan {
     pub fn draw(seed: u64) -> Plan {
         let mut plan = bursts::add(extras::add(Plan::plain(seed)));
         plan.servers.forwarding = Forwarding::draw(seed);
+        // The other runs cover users without a quota, and quotas that are set while clients work.
+        if Rng::new(seed, "set-up").chance(if plan.quotas.is_empty() { 800 } else { 500 }) {
+            plan.setup = Setup::Readme;
+        }
         plan
     }
 
@@ -539,6 +545,7 @@ impl Plan {
             inline_bytes: INLINE_BYTES,
             clients,
             faults,
+            setup: Setup::Bare,
             quotas,
             tidies_up,
         }

@@ -10,7 +10,7 @@ use super::integrity::SHORT_LIMITS;
 use super::plan::{FaultKind, Lost, Plan};
 use super::rng::Rng;
 use super::servers::{FollowUp, Servers};
-use super::template::{Template, scratch, template};
+use super::template::{Setup, Template, scratch, template};
 use super::trace::Trace;
 use kfs_client::{Client, ClientConfig, JournalConfig};
 use kfs_fs::Fs;
@@ -89,7 +89,11 @@ impl Drop for Mount {
 impl Script {
     /// Runs `test` in virtual time at a machine version. The server checkpoints once a minute, unless a client asks.
     pub fn run<T>(version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        Script::run_on(template(1, version), version, test)
+        Script::run_with(Setup::Readme, version, test)
+    }
+
+    pub fn run_with<T>(setup: Setup, version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
+        Script::run_on(template(1, version, setup), version, test)
     }
 
     fn run_on<T>(template: &'static Template, version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {

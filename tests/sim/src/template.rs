@@ -17,8 +17,9 @@ use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::{Layout, Record, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::UserName;
+use proto::message::{Quota, UserName};
 use proto::simulation::{Node, Simulation, observe};
+use serde::{Deserialize, Serialize};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
 use server::data::{Identity, epoch, init_with_layout, join};
@@ -26,6 +27,19 @@ use server::{ServerConfig, Tasks};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+/// How users and mounts are set up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Setup {
+    /// As in the README: a quota that no run reaches, protected history, and mounts that guard saves.
+    Readme,
+    /// None of those. The recorded seeds depend on that.
+    Bare,
+}
+
+const README_QUOTA: Quota = Quota { bytes: Some(100 << 30), inodes: None };
+/// About the same part of the simulation's retention as 7 days are of 30.
+const PROTECT_MS: u64 = 2_500;
 
 pub struct Template {
     pub servers: Vec<ServerImage>,
@@ -66,25 +80,26 @@ pub fn layout() -> Layout {
 }
 
 /// The cached template for a server count and machine version. It is identical in every process.
-pub fn template(servers: u8, version: u32) -> &'static Template {
+pub fn template(servers: u8, version: u32, setup: Setup) -> &'static Template {
     const KINDS: usize = MAX_SERVERS * MACHINE_VERSION as usize;
-    static TEMPLATES: [OnceLock<Template>; KINDS] = [const { OnceLock::new() }; KINDS];
+    static TEMPLATES: [[OnceLock<Template>; 2]; KINDS] = [const { [const { OnceLock::new() }; 2] }; KINDS];
     let servers = usize::from(servers);
-    TEMPLATES[(version as usize - 1) * MAX_SERVERS + servers - 1].get_or_init(|| build(servers, version, false))
+    TEMPLATES[(version as usize - 1) * MAX_SERVERS + servers - 1][setup as usize]
+        .get_or_init(|| build(servers, version, setup, false))
 }
 
 /// A template with three users, who have two devices each.
 pub fn users_template(servers: u8) -> &'static Template {
     static TEMPLATES: [OnceLock<Template>; MAX_SERVERS] = [const { OnceLock::new() }; MAX_SERVERS];
-    TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, true))
+    TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, Setup::Readme, true))
 }
 
-fn build(servers: usize, version: u32, has_more_users: bool) -> Template {
+fn build(servers: usize, version: u32, setup: Setup, has_more_users: bool) -> Template {
     // Use a new thread, because the caller's may already be running a simulation.
     let made = std::thread::spawn(move || {
         let _simulation = Simulation::begin(1);
         kfs_machine::limits::set_limits(super::integrity::SHORT_LIMITS);
-        runtime(0).block_on(make(servers, version, has_more_users))
+        runtime(0).block_on(make(servers, version, setup, has_more_users))
     });
     made.join().expect("a cluster without faults can be made")
 }
@@ -104,7 +119,7 @@ fn set_private(file: &Path) {
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).expect("one's own file");
 }
 
-async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
+async fn make(servers: usize, version: u32, setup: Setup, has_more_users: bool) -> Template {
     let (scratch, history) = (scratch(), History::default());
     let observer = history.clone();
     observe(move |seen| observer.observe(seen));
@@ -146,6 +161,14 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
         }
         for devices in &mut devices {
             devices.push(add_spare_device(&bus, &devices[0].user).await);
+        }
+    }
+
+    for devices in devices.iter().filter(|_| setup == Setup::Readme) {
+        let user = UserName::new(&devices[0].user).expect("a name");
+        admin.user_quota(&user, |_| README_QUOTA).await.expect("sets the quota");
+        if version >= 3 {
+            admin.protect_history(&user, PROTECT_MS).await.expect("protects");
         }
     }
 

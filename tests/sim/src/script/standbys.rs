@@ -3,7 +3,7 @@
 use super::Script;
 use crate::plan::{ACTIVE_SERVER, FaultKind, Forwarding};
 use crate::servers::FollowUp;
-use crate::template::{template, users_template};
+use crate::template::{Setup, template, users_template};
 use kfs_machine::MACHINE_VERSION;
 use proto::log::Log;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ impl Script {
         link: impl Fn(usize, Arc<dyn Log>) -> Arc<dyn Log> + Send + Sync + 'static,
         test: impl AsyncFnOnce(&mut Script) -> T,
     ) -> T {
-        let template = if version == MACHINE_VERSION { users_template(count) } else { template(count, version) };
+        let template =
+            if version == MACHINE_VERSION { users_template(count) } else { template(count, version, Setup::Readme) };
         Script::run_configured(template, version, |servers| servers.configure(forwarding, Box::new(link)), test)
     }
 

@@ -16,7 +16,7 @@ mod sqlite;
 
 use kfs_sim::{
     ACTIVE_SERVER, Content, Count, Fault, FaultKind, Forwarding, INLINE_BYTES, Kind, Lost, Plan, Range, RenameMode,
-    StalledPartitions, Step, minimise, run, run_with,
+    Setup, StalledPartitions, Step, minimise, run, run_with,
 };
 use proto::planted::Bug;
 use std::sync::Mutex;
@@ -85,10 +85,10 @@ fn seeds_that_have_found_bugs_find_none() {
     assert!(broken.is_empty(), "see `cargo sim --seed N --no-forwarding`:\n{}", broken.join("\n"));
 }
 
-/// A seed's plan with the schedule that it was recorded with.
+/// A seed's plan with the schedule and set-up that it was recorded with.
 fn recorded(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed);
-    plan.servers.forwarding = Forwarding::Never;
+    (plan.servers.forwarding, plan.setup) = (Forwarding::Never, Setup::Bare);
     plan
 }
 

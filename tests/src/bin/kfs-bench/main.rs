@@ -139,6 +139,7 @@ fn main() -> ExitCode {
     if let Some(code) = harness::programs::dispatch() {
         proto::exit::now(code);
     }
+    harness::setup::use_bare();
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
