@@ -22,9 +22,10 @@ use inbox::Inbox;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
 use proto::message::{Op, Resource, SessionOp};
-use proto::task;
+use proto::{Ino, task};
 use reconnect::{Home, Reconnector};
 use replay::Replayer;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -52,6 +53,8 @@ pub struct Connection {
     pub inodes: Arc<InodePool>,
     pub account: Account,
     pub failed_calls: Arc<FailedCalls>,
+    /// The files that killed mounts had open for writing, in the home and its shares, until they are reported.
+    pub interrupted: Arc<Mutex<BTreeSet<Ino>>>,
     retention: Arc<Retention>,
     inbox: Arc<Inbox>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -95,6 +98,7 @@ impl Connection {
         let traffic = home.map_or_else(Arc::default, |home| Arc::clone(&home.context.traffic));
         let context = Arc::new(ClientContext::new(config, identity, link.server_ahead_ms, traffic));
         let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home);
+        lock(&this.interrupted).extend(this.open_files().iter().flat_map(OpenFiles::abandoned));
         let session = || Arc::clone(&this.session);
         let (retention, uploader) = (Arc::clone(&this.retention), Arc::clone(&this.uploader));
         let failed_calls = Arc::clone(&this.failed_calls);
@@ -191,6 +195,10 @@ impl Connection {
         self.retention.journal().map(|journal| journal.open_files.clone())
     }
 
+    pub fn is_journal_nearly_full(&self) -> bool {
+        self.retention.journal().is_some_and(|journal| journal.is_nearly_full())
+    }
+
     pub async fn save_conflicts(&self) {
         self.retention.save_conflicts().await;
     }
@@ -223,7 +231,7 @@ impl Connection {
     /// Holds a new upload back during a replay, for a slow server, and while a checkpoint would free space for its copy.
     pub async fn wait_for_copy_space(&self) {
         loop {
-            let is_journal_full = self.retention.journal().is_some_and(|journal| journal.is_nearly_full());
+            let is_journal_full = self.is_journal_nearly_full();
             let (is_full, is_replaying) = self.session.inspect(|core| {
                 let may_release = core.retained.entries().len() > 0 && !core.retained.is_server_full();
                 (
@@ -291,6 +299,7 @@ impl Connection {
             account: Account::new(Arc::clone(&context), Arc::clone(&session)),
             inbox: Arc::new(Inbox::new(Arc::clone(&context), Arc::clone(&session), Arc::clone(&downloader))),
             failed_calls: home.map_or_else(Arc::default, |home| Arc::clone(&home.failed_calls)),
+            interrupted: home.map_or_else(Arc::default, |home| Arc::clone(&home.interrupted)),
             tasks: Mutex::default(),
             context,
             leases,

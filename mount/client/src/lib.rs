@@ -52,6 +52,7 @@ pub use leases::{
     RenewedGrant, StaleEntries,
 };
 pub use ops::{BufferedWrite, conflicts, keyring, speed};
+pub use reservations::QuotaHold;
 pub use session::{FirstResponse, Submitted};
 pub use session::{OpenInode, WriteAccess};
 pub use transfer::Partial;

@@ -10,6 +10,7 @@ pub mod keyring;
 mod membership;
 mod outage;
 mod readers;
+mod spare;
 pub mod speed;
 mod withdraw;
 

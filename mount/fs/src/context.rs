@@ -14,9 +14,9 @@ pub use failures::{FailureCursor, Failures, Losses, lost};
 
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Client, ContentKeys, Leases, Reply, Submitted, WaitLimit};
-use proto::inline;
+use kfs_client::{CallError, Client, ContentKeys, Leases, Reply, Submitted, WaitLimit, describe_inode};
 use proto::message::{Op, View};
+use proto::{Ino, inline};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -50,6 +50,31 @@ impl Context {
 
     pub fn losses(&self) -> &Losses {
         &self.losses
+    }
+
+    /// Logs a loss, and lists it for the status and the next flush.
+    pub fn note_loss(&self, what: &str) {
+        let namespace = self.client.namespace();
+        if self.losses.note(what) {
+            let place = if namespace.is_share() { format!("in share {}: ", namespace.0) } else { String::new() };
+            tracing::warn!("{place}{what}");
+        }
+    }
+
+    /// [`Self::note_loss`] for a sentence that starts with a file's path.
+    pub fn note_file_loss(&self, ino: Ino, what: &str) {
+        self.note_loss(&format!("{} {what}", describe_inode(ino, |ino| self.client.names().path(ino))));
+    }
+
+    /// Records that a write or change to `ino` has failed after its call returned. Returns the error for the file's
+    /// handles.
+    pub fn record_loss(&self, ino: Ino, failure: FsError) -> FsError {
+        let reason = match &failure {
+            FsError::Lost { reason, .. } => reason.clone(),
+            other => other.to_string(),
+        };
+        self.note_file_loss(ino, &format!("lacks a change that could not be saved: {reason}"));
+        self.losses.record(failure)
     }
 
     pub fn config(&self) -> &FsConfig {

@@ -50,7 +50,7 @@ use crate::error::FsError;
 use context::{Context, call};
 use kernel::KernelCache;
 use kfs_client::{Client, Reply, WaitLimit};
-use ops::{AccessTimes, Handles, LastStatfs};
+use ops::{AccessTimes, Handles, LastStatfs, Saves};
 use proto::message::{Attr, FileKind, Outcome, View};
 use proto::{Ino, Name};
 use std::path::Path;
@@ -81,6 +81,7 @@ struct Inner {
     handles: Handles,
     accessed: AccessTimes,
     statfs: LastStatfs,
+    saves: Saves,
 }
 
 impl Fs {
@@ -119,6 +120,7 @@ impl Fs {
                 handles,
                 accessed: AccessTimes::default(),
                 statfs: LastStatfs::default(),
+                saves: Saves::default(),
             }),
         };
         fs.watch_invalidations();

@@ -1,6 +1,7 @@
 //! The public operations of [`Fs`](super::Fs). Each resolves its handle or inode, then calls the volume's components.
 //!
-//! The only state here belongs to the mount: open handles, unsent access times and the last statfs reply.
+//! The only state here belongs to the mount: open handles, unsent access times, the last statfs reply and recent
+//! removals.
 
 mod accessed;
 mod acls;
@@ -20,6 +21,7 @@ mod privileges;
 mod quota;
 mod read;
 mod removed;
+mod replace;
 mod scan;
 mod sibling;
 mod statfs;
@@ -41,6 +43,7 @@ pub use handles::Handles;
 pub use names::NewNode;
 pub use open::{CreateHow, OpenHow, Opened};
 pub use past::{PAST_TTL, Past, PastFile};
+pub use replace::Saves;
 pub use scan::unless_removed;
 pub use statfs::{LastStatfs, Statfs};
 pub use ttl::KernelTtl;

@@ -108,6 +108,9 @@ impl Writer {
         if state.writers == 0 && state.is_clean() && std::mem::take(&mut state.is_unfinished) {
             self.closes.schedule();
         }
+        if state.is_clean() {
+            state.unsent_access = None;
+        }
         let done = state.handles == 0 && state.is_clean() && file.locks().is_idle();
         if done && open.get(&file.ino).is_some_and(|known| Arc::ptr_eq(known, file)) {
             open.remove(&file.ino);
@@ -120,6 +123,10 @@ impl Writer {
     /// Resolves when buffer space is next released.
     pub fn buffer_freed(&self) -> Notified<'_> {
         self.budget.freed()
+    }
+
+    pub fn can_buffer(&self, bytes: u64) -> bool {
+        self.budget.has_free(bytes)
     }
 
     pub fn has_buffered_data(&self) -> bool {

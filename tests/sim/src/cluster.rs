@@ -9,7 +9,7 @@ use super::past;
 use super::plan::{FaultKind, Lost, Plan, Step};
 use super::rng::Rng;
 use super::servers::{self, FollowUp, Servers};
-use super::template::{Template, scratch, template};
+use super::template::{Setup, Template, scratch, template};
 use super::trace::Trace;
 use super::work::{Pace, StepQueue, Work};
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
@@ -489,7 +489,7 @@ impl<'a> World<'a> {
         let working = node.spawn(
             &tokio::runtime::Handle::current(),
             run_client(
-                (config, fs_config, self.plan.announces_bursts(number)),
+                (config, fs_config, self.plan.announces_bursts(number), self.plan.setup),
                 client.clone(),
                 self.history.clone(),
                 number,
@@ -675,7 +675,7 @@ enum Due {
 
 /// Runs a mount from login until its workers have finished.
 async fn run_client(
-    (config, fs_config, announces_bursts): (ClientConfig, FsConfig, bool),
+    (config, fs_config, announces_bursts, setup): (ClientConfig, FsConfig, bool, Setup),
     place: Arc<Mutex<Option<Client>>>,
     history: History,
     number: usize,
@@ -696,6 +696,9 @@ async fn run_client(
             };
             if announces_bursts {
                 fs.enable_bursts();
+            }
+            if setup == Setup::Readme {
+                fs.guard_saves();
             }
             if let Ok(work) = Work::begin(fs, history.clone(), number, pace).await {
                 break work;

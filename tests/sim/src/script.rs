@@ -63,7 +63,10 @@ impl Mount {
         let home = self.fs.client().clone();
         let opening = self.spawn(async move {
             let client = home.open_share(share, journal).await.expect("opens the share");
-            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit()).await.expect("opens its root")
+            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit())
+                .await
+                .inspect(Fs::guard_saves)
+                .expect("opens its root")
         });
         self.fs = opening.await.expect("mounts");
     }
@@ -144,7 +147,10 @@ impl Script {
         configure(&mut config);
         let mounting = node.spawn(&tokio::runtime::Handle::current(), async {
             let client = Client::connect(config).await.expect("logs in");
-            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit()).await.expect("opens the root")
+            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit())
+                .await
+                .inspect(Fs::guard_saves)
+                .expect("opens the root")
         });
         Mount { fs: mounting.await.expect("mounts"), node, log }
     }

@@ -109,6 +109,11 @@ impl OpenFiles {
         !self.state().abandoned.is_empty()
     }
 
+    /// The known files that earlier mounts left open.
+    pub(crate) fn abandoned(&self) -> Vec<Ino> {
+        self.state().abandoned.range(..NEW_FILE).copied().collect()
+    }
+
     /// The requests that report the files that earlier mounts left open. This client has opened those in `writing`
     /// since.
     pub(crate) fn reports(&self, mut writing: Vec<Ino>) -> Vec<FeedRequest> {

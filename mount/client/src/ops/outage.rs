@@ -1,6 +1,7 @@
 //! The client's state that the filesystem needs during and after an outage.
 
 use crate::Client;
+use crate::context::lock;
 use crate::core::Core;
 use crate::journal::NameIndex;
 use proto::clock::monotonic_ms;
@@ -35,6 +36,21 @@ impl Client {
     /// The index of inodes' last known names. They are journaled with each change, in case it becomes a conflict.
     pub fn names(&self) -> &NameIndex {
         &self.inner.names
+    }
+
+    /// The files that killed mounts had open for writing, in the home and all shares that were opened through it.
+    pub fn interrupted_files(&self) -> Vec<Ino> {
+        lock(&self.inner.interrupted).iter().copied().collect()
+    }
+
+    /// Adds a file to [`Client::interrupted_files`], or removes it once the user has been told.
+    pub fn set_interrupted(&self, ino: Ino, is_interrupted: bool) {
+        let mut files = lock(&self.inner.interrupted);
+        if is_interrupted {
+            files.insert(ino)
+        } else {
+            files.remove(&ino)
+        };
     }
 
     /// The session id that a file's valid locks carry. It outlasts its session while the locks are or may be reclaimed.

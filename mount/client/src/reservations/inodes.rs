@@ -9,6 +9,7 @@ use proto::message::{Outcome, SessionOp};
 use proto::{Epoch, Ino, task};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
 
 /// How many inode numbers one request allocates.
 const BATCH_INODES: u32 = 1024;
@@ -18,6 +19,8 @@ const REFILL_BELOW: u32 = 512;
 pub struct InodePool {
     session: Arc<Session>,
     inodes: Mutex<Inodes>,
+    /// Signals the end of each refill.
+    refills: watch::Sender<()>,
 }
 
 /// Unused inode numbers; at most twice [`BATCH_INODES`].
@@ -29,7 +32,7 @@ struct Inodes {
 
 impl InodePool {
     pub fn new(session: Arc<Session>) -> InodePool {
-        InodePool { session, inodes: Mutex::default() }
+        InodePool { session, inodes: Mutex::default(), refills: watch::Sender::new(()) }
     }
 
     /// A number for a new inode, unless the pool is empty.
@@ -44,12 +47,33 @@ impl InodePool {
         if inodes.ranges.front().is_some_and(|(_, left, _)| *left == 0) {
             inodes.ranges.pop_front();
         }
+        self.refill_if_low(&mut inodes);
+        taken
+    }
+
+    /// Whether the pool has a number.
+    pub fn has_spare(self: &Arc<Self>, epoch: Epoch) -> bool {
+        let mut inodes = lock(&self.inodes);
+        inodes.ranges.retain(|(.., of)| *of == epoch);
+        self.refill_if_low(&mut inodes);
+        !inodes.ranges.is_empty()
+    }
+
+    /// Waits while the pool is empty and being refilled.
+    pub async fn refilled(self: &Arc<Self>, epoch: Epoch) {
+        let mut refills = self.refills.subscribe();
+        if !self.has_spare(epoch) {
+            // The channel cannot close: `self` holds the sender.
+            let _ = refills.changed().await;
+        }
+    }
+
+    fn refill_if_low(self: &Arc<Self>, inodes: &mut Inodes) {
         let left: u32 = inodes.ranges.iter().map(|(_, left, _)| *left).sum();
         if left < REFILL_BELOW && !inodes.is_refilling {
             inodes.is_refilling = true;
             task::spawn(Arc::clone(self).refill());
         }
-        taken
     }
 
     async fn refill(self: Arc<Self>) {
@@ -59,5 +83,6 @@ impl InodePool {
         if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = reply {
             inodes.ranges.push_back((first, count, at.epoch));
         }
+        self.refills.send_replace(());
     }
 }

@@ -24,6 +24,8 @@ pub(crate) struct Ledger {
     taken: u64,
     /// How much to reserve beyond the need.
     extra: u64,
+    /// The least that a request reserves beyond its need.
+    pub min_extra: u64,
     is_requesting: bool,
     /// A report to the server that waits for the reply to the current request.
     report: Option<Keep>,
@@ -50,7 +52,17 @@ pub(crate) struct ReserveRequest {
 
 impl Ledger {
     pub(crate) fn new(of: Resource) -> Ledger {
-        Ledger { of, limited: false, free: 0, taken: 0, extra: 0, is_requesting: false, report: None, used: false }
+        Ledger {
+            of,
+            limited: false,
+            free: 0,
+            taken: 0,
+            extra: 0,
+            min_extra: 0,
+            is_requesting: false,
+            report: None,
+            used: false,
+        }
     }
 
     pub(crate) fn is_limited(&self) -> bool {
@@ -74,6 +86,16 @@ impl Ledger {
         true
     }
 
+    /// Whether `amount` is free. Asking counts as a use, so the amount outlasts the next idle check.
+    pub(crate) fn has_free(&mut self, amount: u64) -> bool {
+        self.used = true;
+        !self.limited || self.free >= amount
+    }
+
+    pub(crate) fn free(&self) -> u64 {
+        self.free
+    }
+
     /// Frees an amount whose change was dropped before submission, or needs no additional space.
     pub(crate) fn put_back(&mut self, amount: u64) {
         self.taken -= amount;
@@ -93,7 +115,7 @@ impl Ledger {
         let need = amount.saturating_sub(self.free);
         // Repeated requests indicate a bulk writer.
         self.extra = (self.extra * 2).clamp(need, max_extra(self.of).max(need));
-        ReserveRequest { keep: self.free + self.taken, need, extra: self.extra }
+        ReserveRequest { keep: self.free + self.taken, need, extra: self.extra.max(self.min_extra) }
     }
 
     /// Adds the `granted` amount and takes `amount`, or with `accepts_less` as much as is free. Returns the amount
@@ -121,13 +143,24 @@ impl Ledger {
         if self.free > 0 || self.is_requesting { self.amount_to_keep(Keep::Taken) } else { None }
     }
 
-    /// [`Ledger::return_unused`], unless anything was taken since the last check. Also returns whether to check again.
-    pub(crate) fn return_if_idle(&mut self) -> (Option<u64>, bool) {
+    /// [`Ledger::return_unused`], but keeps up to `held` free.
+    pub(crate) fn return_above(&mut self, held: u64) -> Option<u64> {
+        if held == 0 {
+            return self.return_unused();
+        }
+        (self.free > held && !self.is_requesting).then(|| {
+            self.free = held;
+            held + self.taken
+        })
+    }
+
+    /// [`Ledger::return_above`], unless anything was taken since the last check. Also returns whether to check again.
+    pub(crate) fn return_if_idle(&mut self, held: u64) -> (Option<u64>, bool) {
         if std::mem::take(&mut self.used) || self.is_requesting {
             return (None, true);
         }
         self.extra = 0;
-        (self.return_unused(), false)
+        (self.return_above(held), self.free > 0 && held > 0)
     }
 
     fn amount_to_keep(&mut self, report: Keep) -> Option<u64> {
@@ -181,13 +214,26 @@ mod tests {
         l.limit();
         l.begin_request(10);
         l.finish_request(10, 50, true);
-        assert_eq!(l.return_if_idle(), (None, true));
-        assert_eq!(l.return_if_idle(), (Some(10), false));
+        assert_eq!(l.return_if_idle(0), (None, true));
+        assert_eq!(l.return_if_idle(0), (Some(10), false));
         assert_eq!(l.return_unused(), None);
         l.begin_request(10);
         assert_eq!(l.return_unused(), None, "a request is in flight");
         assert_eq!(l.finish_request(10, 50, true), (10, Some(20)));
         assert!(!l.take(1));
+    }
+
+    #[test]
+    fn a_held_amount_outlasts_idleness_but_not_a_recall() {
+        let mut l = Ledger::new(Resource::Bytes);
+        l.limit();
+        l.begin_request(10);
+        l.finish_request(10, 50, true);
+        l.spend(10);
+        l.return_if_idle(15);
+        assert_eq!([(); 2].map(|()| l.return_if_idle(15)), [(Some(15), true), (None, true)]);
+        assert!(l.has_free(15) && !l.has_free(16));
+        assert_eq!(l.return_unused(), Some(0));
     }
 
     /// The server granted the request before the quota was set, and did not count it then.

@@ -9,7 +9,7 @@ use crate::types::{CallError, Reply, RequestOptions};
 use bytes::Bytes;
 use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
 use proto::task;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -20,6 +20,20 @@ const IDLE_AFTER: Duration = Duration::from_millis(500);
 pub struct Quota {
     session: Arc<Session>,
     resources: PerResource<ResourceState>,
+    /// The sum of all [`QuotaHold`]s.
+    held_bytes: Arc<AtomicU64>,
+}
+
+/// Keeps reserved bytes from being returned as idle, until it is dropped. Another session can still recall them.
+pub struct QuotaHold {
+    bytes: u64,
+    sum: Arc<AtomicU64>,
+}
+
+impl Drop for QuotaHold {
+    fn drop(&mut self) {
+        self.sum.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 /// A resource's ledger, and the lock that allows one reservation request at a time.
@@ -45,7 +59,7 @@ impl Quota {
             requesting: Default::default(),
             watched: false.into(),
         };
-        let quota = Arc::new(Quota { session, resources: PerResource::of(state) });
+        let quota = Arc::new(Quota { session, resources: PerResource::of(state), held_bytes: Arc::default() });
         quota.session.set_quota_listener(Arc::<Quota>::downgrade(&quota));
         quota
     }
@@ -60,6 +74,41 @@ impl Quota {
 
     pub fn put_back(&self, of: Resource, amount: u64) {
         self.ledger(of).put_back(amount);
+    }
+
+    pub fn set_min_extra_bytes(&self, bytes: u64) {
+        self.ledger(Resource::Bytes).min_extra = bytes;
+    }
+
+    pub fn hold(&self, bytes: u64) -> QuotaHold {
+        self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
+        QuotaHold { bytes, sum: Arc::clone(&self.held_bytes) }
+    }
+
+    fn held(&self, of: Resource) -> u64 {
+        if of == Resource::Bytes { self.held_bytes.load(Ordering::Relaxed) } else { 0 }
+    }
+
+    /// Whether `amount` is reserved and unused, beside what is held.
+    pub fn has_spare(&self, of: Resource, amount: u64) -> bool {
+        self.ledger(of).has_free(amount + self.held(of))
+    }
+
+    /// Makes [`Quota::has_spare`] hold, as far as the server grants it.
+    pub async fn reserve_spare(self: &Arc<Self>, of: Resource, amount: u64) {
+        if !self.has_spare(of, amount)
+            && let Ok(Reserved { taken, .. }) = self.reserve(of, amount + self.held(of), true).await
+        {
+            self.put_back(of, taken);
+        }
+    }
+
+    /// Returns the unused reservation, except what is held. Gives the unused amount that remains.
+    pub fn return_unheld(&self, of: Resource) -> u64 {
+        let mut ledger = self.ledger(of);
+        let keep = ledger.return_above(self.held(of));
+        self.report_kept(of, keep);
+        ledger.free().min(self.held(of))
     }
 
     /// Submits a request that has taken `amount` from the reservation.
@@ -148,7 +197,7 @@ impl Quota {
                 tokio::time::sleep(IDLE_AFTER).await;
                 let Some(quota) = quota.upgrade() else { return };
                 let mut ledger = quota.ledger(of);
-                let (keep, keeps_watching) = ledger.return_if_idle();
+                let (keep, keeps_watching) = ledger.return_if_idle(quota.held(of));
                 quota.report_kept(of, keep);
                 if !keeps_watching {
                     quota.resources[of].watched.store(false, Ordering::Release);

@@ -2,6 +2,7 @@
 
 use crate::error::FsError;
 use proto::Ino;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -60,9 +61,42 @@ impl FailureCursor {
 
 /// The failures of a whole volume. Unlike those of a file, they outlast its last close.
 #[derive(Default)]
-pub struct Losses(Mutex<Failures>);
+pub struct Losses {
+    failures: Mutex<Failures>,
+    /// The latest losses in words, oldest first, and whether a flush has reported each.
+    notes: Mutex<VecDeque<(String, bool)>>,
+}
+
+/// Older losses remain only in the log.
+const MAX_NOTES: usize = 64;
 
 impl Losses {
+    /// Adds a loss in words. Returns `false` if it is listed already and not reported yet.
+    pub(super) fn note(&self, what: &str) -> bool {
+        let mut notes = self.notes();
+        notes.retain(|(known, is_reported)| known != what || !is_reported);
+        let is_new = notes.iter().all(|(known, _)| known != what);
+        notes.extend(is_new.then(|| (what.to_owned(), false)));
+        if notes.len() > MAX_NOTES {
+            notes.pop_front();
+        }
+        is_new
+    }
+
+    /// The latest losses in words.
+    pub fn described(&self) -> Vec<String> {
+        self.notes().iter().map(|(what, _)| what.clone()).collect()
+    }
+
+    /// Those of [`Self::described`] that are new since the last call.
+    pub fn take_unreported(&self) -> Vec<String> {
+        // Each failure has a note too.
+        let _ = self.report();
+        let take =
+            |(what, is_reported): &mut (String, bool)| (!std::mem::replace(is_reported, true)).then(|| what.clone());
+        self.notes().iter_mut().filter_map(take).collect()
+    }
+
     /// Records a failure for the volume, and returns it for the file's own record.
     pub fn record(&self, failure: FsError) -> FsError {
         self.failures().add(failure.clone());
@@ -80,7 +114,7 @@ impl Losses {
     }
 
     pub fn has_unreported(&self) -> bool {
-        self.failures().unreported().is_some()
+        self.failures().unreported().is_some() || self.notes().iter().any(|(_, is_reported)| !is_reported)
     }
 
     /// Fails if there has been a failure since the last call.
@@ -90,7 +124,11 @@ impl Losses {
     }
 
     fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn notes(&self) -> MutexGuard<'_, VecDeque<(String, bool)>> {
+        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -152,6 +152,15 @@ impl KernelCache {
         Ok(())
     }
 
+    /// Waits until the kernel has dropped the file's pages, which writes out the dirty ones.
+    pub async fn drop_pages(&self, ino: Ino) {
+        let Some(kernel) = self.notifier.get() else { return };
+        let (sender, dropped) = oneshot::channel();
+        kernel.inval_inode(self.kernel_ino(ino), Some(sender));
+        // The sender is dropped only if the connection to the kernel has ended.
+        let _ = dropped.await;
+    }
+
     /// Marks a file as open, so that its stale pages are invalidated at once instead of at the next open.
     pub fn file_opened(&self, ino: Ino) {
         self.open_inodes().insert(ino, Arc::default());

@@ -55,7 +55,8 @@ impl Meta {
     }
 
     /// Counts a create, and during a burst tries to get the delegation for it. Fails only if the wait is cut short.
-    pub async fn before_create(self: &Arc<Self>, dir: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
+    /// A create that `replaces` a file just removed needs no names loaded, and must not depend on the server for them.
+    pub async fn before_create(self: &Arc<Self>, dir: Ino, replaces: bool, timeout: &WaitLimit) -> Result<(), FsError> {
         if !self.has_bursts() || !self.context.client().may_answer() {
             return Ok(());
         }
@@ -64,7 +65,7 @@ impl Meta {
         if self.bursts.policy().create(monotonic_ms(), trip_ms, dir, is_delegated) {
             proto::task::spawn_on(self.context.runtime(), run_burst(Arc::downgrade(self)));
         }
-        if is_delegated && self.bursts.policy().should_load(dir) {
+        if is_delegated && !replaces && self.bursts.policy().should_load(dir) {
             return self.load_for_creates(dir, timeout).await;
         }
         if is_delegated || !self.bursts.policy().should_acquire(dir) {

@@ -231,9 +231,8 @@ async fn process_replies(meta: Weak<Meta>) {
             Ok(reply) => meta.complete_change(order, &reply, &touched, extent_change.as_ref()),
             Err(error) if is_lock => report(&error),
             Err(error) => {
-                tracing::warn!("a change that completed locally failed on the server: {error}");
                 meta.local_changes.refused(&touched, &error);
-                meta.context.losses().record(error.clone().into());
+                meta.context.record_loss(touched.inodes.last().copied().unwrap_or(Ino(0)), error.clone().into());
                 report(&error);
                 meta.cache.discard_change(order, &touched);
                 meta.refetch_refused(&touched);
@@ -275,11 +274,15 @@ impl Meta {
     /// Waits until fewer than [`MAX_IN_FLIGHT`] changes are in flight. Without a slot, the next change could not
     /// complete locally, and would wait behind all of them.
     pub async fn wait_for_slot(&self, timeout: &WaitLimit) -> Result<(), FsError> {
+        self.wait_for_slots(1, timeout).await
+    }
+
+    pub async fn wait_for_slots(&self, count: u32, timeout: &WaitLimit) -> Result<(), FsError> {
         let slots = &self.local_changes.slots;
-        if slots.available_permits() == 0 {
+        if slots.available_permits() < count as usize {
             self.context.client().somebody_waits();
             // The slot is not kept. If another caller takes it first, this change waits for the server.
-            drop(self.context.client().wait(slots.acquire(), timeout).await?);
+            drop(self.context.client().wait(slots.acquire_many(count), timeout).await?);
         }
         Ok(())
     }

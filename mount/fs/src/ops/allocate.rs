@@ -1,6 +1,6 @@
 //! Operations that need not transfer content: fallocate, copy_file_range, and seeking data or holes.
 //!
-//! Allocating a range reserves no space. The range only becomes part of the file.
+//! Allocating a range checks the quota, but reserves no space. The range only becomes part of the file.
 
 use super::write::WriteHow;
 use crate::Fs;
@@ -8,7 +8,7 @@ use crate::error::FsError;
 use crate::read::Seek;
 use crate::write::{FileHandle, Progress};
 use kfs_client::WaitLimit;
-use proto::message::{FallocateHow, Range, Upload};
+use proto::message::{FallocateHow, Range, Refusal, Resource, Upload};
 use std::pin::pin;
 
 /// The mount copies up to this many bytes by reading and writing them. The server makes larger copies.
@@ -31,6 +31,9 @@ impl Fs {
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;
+        if self.guards_saves() && how != FallocateHow::Clear && volume.client().is_limited(Resource::Bytes) {
+            self.check_quota_for(ino, offset..end, timeout).await?;
+        }
         volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
     }
 
@@ -76,8 +79,17 @@ impl Fs {
         for handle in [&source, &target] {
             volume.writer().wait_for(handle.file(), timeout, Progress::is_acknowledged).await?;
         }
-        let range = Range { ino: from_ino, offset, len };
-        volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), timeout).await
+        let range = || Range { ino: from_ino, offset, len };
+        let copy = || volume.meta().copy_remotely(range(), (ino, to_offset), volume.writer().locked_in(ino), timeout);
+        match copy().await {
+            // A copy cannot use reserved quota, such as that kept for the file which it replaces.
+            Err(error) if error.is(Refusal::QuotaExceeded) && self.guards_saves() => {
+                drop(self.reserve_exactly(ino, Resource::Bytes, len as usize, timeout).await?);
+                volume.client().free_unused();
+                copy().await
+            }
+            copied => copied,
+        }
     }
 
     /// The first offset of data or of a hole from `offset` on. The end of the file counts as a hole. `None` beyond the

@@ -84,6 +84,13 @@ impl Fs {
     /// Changes attributes. Earlier writes are sent first, so they cannot override the new size or times. With no field
     /// set, as in `chown(-1, -1)`, only ctime changes.
     pub async fn setattr(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
+        match set.size == Some(0) && self.guards_saves() && self.is_open_for_writing(ino) {
+            true => Box::pin(self.empty_open_file(ino, set, timeout)).await,
+            false => self.change_attr(ino, set, timeout).await,
+        }
+    }
+
+    pub(super) async fn change_attr(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
         let size = change.size;
@@ -103,9 +110,10 @@ impl Fs {
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
-        volume.meta().wait_for_slot(timeout).await?;
-        if let Some(done) = volume.writer().setattr_locally(ino, &change) {
-            return Ok(self.stat(&done?));
+        let shrinks = |size| volume.meta().last_attr(ino).is_none_or(|attr| size < attr.size);
+        let old = (self.guards_saves() && size.is_some_and(shrinks)).then(|| self.old_file(ino));
+        if let Some(attr) = self.change_locally(old, || volume.writer().setattr_locally(ino, &change), timeout).await? {
+            return Ok(self.stat(&attr));
         }
         let locked_in = size.and_then(|_| volume.writer().locked_in(ino));
         let (attr, _changing) = volume.meta().set_remotely(ino, change, locked_in, timeout).await?;

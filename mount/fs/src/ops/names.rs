@@ -4,6 +4,7 @@
 //! directories' times and link counts are predictable, so the cache updates them without another request.
 
 use super::attrs::Stat;
+use super::replace::OldFile;
 use crate::error::FsError;
 use crate::meta::{Found, InodeReservation};
 use crate::{Caller, Fs};
@@ -137,7 +138,7 @@ impl Fs {
             ino: None,
             reserved: false,
         };
-        volume.meta().before_create(dir, timeout).await?;
+        volume.meta().before_create(dir, self.just_removed(dir, name.as_bytes()).is_some(), timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
         let (mut reservation, mut has_requested) = (InodeReservation::NotRequested, false);
@@ -220,11 +221,14 @@ impl Fs {
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &WaitLimit) -> Result<(), FsError> {
         let volume = self.volume(dir);
         volume.writer().before_publishing_name(dir, name, timeout).await?;
-        volume.meta().wait_for_slot(timeout).await?;
-        if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().pending_mtime_by_name(dir, name)) {
-            return done;
+        let is_guarded = self.guards_saves() && matches!(delete, Delete::Unlink { .. });
+        let old = is_guarded.then(|| self.old_file_at(dir, name));
+        let locally = || volume.meta().remove_locally(&delete, volume.writer().pending_mtime_by_name(dir, name));
+        if self.change_locally(old, locally, timeout).await?.is_none() {
+            volume.meta().remove_remotely(dir, name, delete, timeout).await?;
         }
-        volume.meta().remove_remotely(dir, name, delete, timeout).await
+        old.inspect(|old| self.note_removal(dir, name, *old));
+        Ok(())
     }
 
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
@@ -273,19 +277,41 @@ impl Fs {
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
         let volume = self.volume(from_dir);
         self.before_rename((from_dir, &from), (to_dir, &to), timeout).await?;
-        volume.meta().wait_for_slot(timeout).await?;
-        let written = [
-            volume.writer().pending_mtime_by_name(from_dir, &from),
-            volume.writer().pending_mtime_by_name(to_dir, &to),
-        ];
-        if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
-            done?;
-            self.after_rename((from_dir, &from), (to_dir, &to), how);
-            return Ok(());
-        }
-        let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?;
+        let old = self.replaced_by_rename((from_dir, &from), (to_dir, &to));
+        let locally = || {
+            let written = [
+                volume.writer().pending_mtime_by_name(from_dir, &from),
+                volume.writer().pending_mtime_by_name(to_dir, &to),
+            ];
+            volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written)
+        };
+        let _changing = match self.change_locally(old, locally, timeout).await? {
+            Some(()) => None,
+            None => Some(volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?),
+        };
         self.after_rename((from_dir, &from), (to_dir, &to), how);
+        if let Some(old) = old {
+            self.note_removal(from_dir, &from, old);
+            let moved = volume.meta().last_inode(to_dir, &to).and_then(|ino| volume.writer().file(ino));
+            moved.filter(|file| file.has_writers()).inspect(|file| self.begin_save(file, old));
+        }
         Ok(())
+    }
+
+    /// The file whose new content may still have to be written after a rename. A finished file replaces its target
+    /// atomically, which leaves the target of a file that is still open, and a file that gets a backup's name.
+    fn replaced_by_rename(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Option<OldFile> {
+        let volume = self.volume(from.0);
+        let moved = self.guards_saves().then(|| volume.meta().last_inode(from.0, from.1))??;
+        if to.1.as_bytes().starts_with(from.1.as_bytes()) && from.0 == to.0 {
+            return volume
+                .meta()
+                .last_attr(moved)
+                .filter(|attr| attr.kind == FileKind::File)
+                .map(|_| self.old_file(moved));
+        }
+        let target = volume.meta().last_inode(to.0, to.1)?;
+        volume.writer().file(moved).filter(|file| file.has_writers()).map(|_| self.old_file(target))
     }
 
     /// Updates the record of the kernel's caches. The kernel keeps a renamed entry for its old TTL, but another

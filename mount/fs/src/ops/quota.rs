@@ -15,6 +15,7 @@ use kfs_client::{Reservation, WaitLimit};
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
+use std::ops::Range;
 use std::time::Duration;
 
 /// The backoff while other sessions may return reservations; 1.3 s in total.
@@ -59,8 +60,28 @@ impl Fs {
         }
     }
 
+    /// Fails if the quota is certainly too small to fill a range of a file.
+    pub(super) async fn check_quota_for(
+        &self,
+        ino: Ino,
+        range: Range<u64>,
+        timeout: &WaitLimit,
+    ) -> Result<(), FsError> {
+        let attr = self.volume(ino).meta().attr(ino, timeout).await?;
+        let filled = attr.allocated.min(attr.size.saturating_sub(range.start));
+        let bytes = (range.end - range.start).saturating_sub(filled) as usize;
+        if bytes > 0 {
+            self.reserve_exactly(ino, Resource::Bytes, bytes, timeout).await?.ok_or(FsError::QuotaExceeded)?;
+            // A large range must not keep other clients from the quota.
+            if bytes > self.config().dirty_bytes {
+                self.client().free_unheld();
+            }
+        }
+        Ok(())
+    }
+
     /// Reserves the full `amount` of quota, or nothing.
-    async fn reserve_exactly(
+    pub(super) async fn reserve_exactly(
         &self,
         ino: Ino,
         of: Resource,

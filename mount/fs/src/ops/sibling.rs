@@ -24,6 +24,9 @@ impl Fs {
         if self.root_volume().writer().has_close_reports() {
             fs.enable_close_reports();
         }
+        if self.guards_saves() {
+            fs.guard_saves();
+        }
         if self.has_offline_reads() {
             fs.enable_offline_reads();
         }

@@ -50,7 +50,7 @@ impl Fs {
     /// The namespace's usage. Without a quota, a reply is reused for a second. The last reply is also used while the
     /// server is unreachable, so programs that query every mount do not hang.
     pub async fn statfs(&self, timeout: &WaitLimit) -> Result<Statfs, FsError> {
-        self.client().free_unused();
+        let held_bytes = self.client().free_unheld();
         let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
             return Ok(statfs);
@@ -59,6 +59,7 @@ impl Fs {
         let request = async {
             let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
+            let statfs = Statfs { bytes_used: statfs.bytes_used.saturating_sub(held_bytes), ..statfs };
             let mut last = self.last_statfs();
             (last.value, last.fetched_at) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
@@ -73,12 +74,16 @@ impl Fs {
     pub async fn statfs_at(&self, ino: u64, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
-        match self.known_statfs().filter(|_| dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN))) {
+        if !dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN)) {
+            return self.statfs(timeout).await;
+        }
+        match self.known_statfs() {
             Some(statfs) => {
                 self.ask_statfs_ahead();
                 Ok(statfs)
             }
-            None => self.statfs(timeout).await,
+            // The walk may be that of `rm -r`, whose reservation then shares this round trip.
+            None => futures_util::future::join(self.statfs(timeout), async { self.expect_removals() }).await.0,
         }
     }
 

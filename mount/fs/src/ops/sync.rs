@@ -96,6 +96,29 @@ impl Fs {
         self.root_volume().context().losses()
     }
 
+    /// Logs a loss that was found outside the filesystem, and lists it for the status and the next flush.
+    pub fn note_loss(&self, what: &str) {
+        self.root_volume().context().note_loss(what);
+    }
+
+    /// Records that the kernel could not write out a memory mapping. It keeps those pages as if they were stored, so
+    /// they are dropped.
+    pub fn lose_mapped_write(&self, ino: u64, errno: i32) {
+        let ino = self.ino(ino);
+        let reason = format!("writing out its memory mapping failed: {}", std::io::Error::from_raw_os_error(errno));
+        self.volume(ino).context().record_loss(ino, FsError::Lost { ino: ino.0, reason, errno });
+        self.inner.kernel.inval_pages(ino);
+    }
+
+    /// Makes the kernel write out all memory mappings. Unlike `sync -f`, it works for a detached mount.
+    pub async fn write_out_mappings(&self) {
+        for file in self.root_volume().writer().all_files() {
+            if file.has_writers() {
+                self.inner.kernel.drop_pages(file.ino()).await;
+            }
+        }
+    }
+
     /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
     /// program has seen.
     pub async fn wait_for_replies(&self, timeout: &WaitLimit) -> Result<(), FsError> {

@@ -7,32 +7,25 @@ use super::{SetAttr, Stat};
 use crate::Fs;
 use crate::error::FsError;
 use kfs_client::WaitLimit;
-use proto::Ino;
-use proto::message::{Resource, Upload, View};
-use std::time::Duration;
-
-/// A reply this recent, usually to the same open, shows that the server is reachable.
-const RECENT_REPLY: Duration = Duration::from_millis(250);
-/// The quota to reserve before a truncation: the largest write that the kernel sends.
-const FIRST_WRITE_BYTES: usize = 1 << 20;
 
 impl Fs {
     /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has
     /// changed. Other mounts see the result once the file is closed, at the latest.
     pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (set, volume) = (SetAttr { size: Some(0), ..set }, self.volume(self.ino(ino)));
-        let Some(file) = volume.writer().file(self.ino(ino)) else { return self.setattr(ino, set, timeout).await };
+        let Some(file) = volume.writer().file(self.ino(ino)) else { return self.change_attr(ino, set, timeout).await };
         let (ino, change, writer) = (file.ino(), self.stored_change(&set)?, volume.writer());
         let _writing = writer.path_write();
         writer.before_truncate(ino, timeout).await?;
-        volume.meta().wait_for_slot(timeout).await?;
-        self.probe_server(ino, timeout).await?;
-        if let Some(done) = writer.setattr_locally(ino, &change) {
-            return Ok(self.stat(&done?));
+        let old = self.old_file(ino);
+        if let Some(attr) = self.change_locally(Some(old), || writer.setattr_locally(ino, &change), timeout).await? {
+            self.begin_save(&file, old);
+            return Ok(self.stat(&attr));
         }
         let (locked_in, on_refused) = (writer.locked_in(ino), Box::new(writer.refusal_handler(ino)));
         let (attr, order) = volume.meta().truncate_undelegated(ino, change, locked_in, on_refused, timeout).await?;
         file.set_undelegated_truncation(order);
+        self.begin_save(&file, old);
         Ok(self.stat(&attr))
     }
 
@@ -41,27 +34,15 @@ impl Fs {
         self.volume(ino).writer().file(ino).is_some_and(|file| file.has_writers())
     }
 
-    /// Checks that the server replies, so that a save during an outage fails while the old content is intact. This
-    /// round trip replaces the one that the first write's reservation, or the truncation, would need.
-    async fn probe_server(&self, ino: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
-        let volume = self.volume(ino);
-        let client = volume.client();
-        if client.since_last_message() < RECENT_REPLY {
-            return Ok(());
+    /// ftruncate(2) to size 0. It waits for the server as other changes do, but once submitted it succeeds, because the
+    /// program's new content must follow it.
+    pub(super) async fn empty_open_file(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
+        let (stat, writer) = (self.truncate_on_open(ino, set, timeout).await?, self.root_volume().writer());
+        if let Some(file) = writer.file(self.ino(ino))
+            && let Ok(true) = writer.wait_for_truncation(&file, timeout).await
+        {
+            writer.check_complete(file.ino())?;
         }
-        if client.take_room(Resource::Bytes, FIRST_WRITE_BYTES).is_none() {
-            // The quota stays reserved for the write. A refusal is a reply too, and the truncation may free enough.
-            if let Err(error) = client.ask_for_room(Resource::Bytes, FIRST_WRITE_BYTES, true, timeout).await
-                && error.refusal().is_none()
-            {
-                return Err(error.into());
-            }
-        } else if client.is_stalled() || volume.meta().write_delegation(ino).is_none() {
-            // This brings the file's leases, and its delegation if that is free, but no content.
-            let from = Upload::MAX_FILE_BYTES;
-            let reply = volume.context().view(View::Extents { ino, from, limit: 1 }, timeout).await?;
-            volume.meta().cache_extents(from, reply);
-        }
-        Ok(())
+        Ok(stat)
     }
 }

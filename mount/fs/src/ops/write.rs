@@ -51,7 +51,8 @@ impl Fs {
     ) -> Result<u32, FsError> {
         let handle = self.inner.handles.file(number)?;
         self.client().pace_write(data.len(), timeout).await?;
-        let written = self.write_to(&handle, (offset, how.appends), data, timeout).await?;
+        let written = self.write_to(&handle, (offset, how.appends), data, timeout).await;
+        let written = written.inspect_err(|error| self.write_failed(&handle, error))?;
         if how.syncs && handle.bypasses() {
             self.fsync(number, timeout).await?;
         }

@@ -43,6 +43,10 @@ impl Budget {
         self.used.load(Ordering::Relaxed)
     }
 
+    pub fn has_free(&self, bytes: u64) -> bool {
+        self.pool.load(Ordering::Relaxed) as u64 + bytes <= self.limit as u64
+    }
+
     /// Takes `bytes` of buffer space if they are available.
     pub fn try_take(&self, bytes: usize) -> bool {
         let take = |used: usize| (self.used() == 0 || used + bytes <= self.limit).then_some(used + bytes);

@@ -9,7 +9,7 @@ use crate::context::Failures;
 use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
-use kfs_client::SessionPosition;
+use kfs_client::{QuotaHold, SessionPosition, WriteAccess};
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
 use std::collections::VecDeque;
@@ -58,6 +58,10 @@ pub struct State {
     pub(super) is_unfinished: bool,
     /// The sequence number of the last truncation that was accepted without a delegation.
     pub(super) undelegated_truncation: Option<u64>,
+    /// Set from the loss of the old content until the last writer has closed the file.
+    pub(super) save: Option<QuotaHold>,
+    /// Keeps a file listed as open while data from a closed handle is only in memory.
+    pub(super) unsent_access: Option<WriteAccess>,
     pub(super) dirty: Dirty,
     /// The session of the lock under which the dirty data was written, if any.
     pub(super) only_in: Option<SessionId>,
@@ -209,6 +213,8 @@ impl File {
                 writers: 0,
                 is_unfinished: false,
                 undelegated_truncation: None,
+                save: None,
+                unsent_access: None,
                 dirty: Dirty::default(),
                 only_in: None,
                 known: SessionPosition::default(),
@@ -275,6 +281,14 @@ impl File {
 
     pub fn set_undelegated_truncation(&self, order: u64) {
         self.state().undelegated_truncation = Some(order);
+    }
+
+    pub fn begin_save(&self, hold: QuotaHold) {
+        self.state().save = Some(hold);
+    }
+
+    pub fn is_being_saved(&self) -> bool {
+        self.state().save.is_some()
     }
 
     pub fn locks(&self) -> &InodeLocks {

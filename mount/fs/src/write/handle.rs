@@ -136,6 +136,12 @@ impl Writer {
             let mut state = handle.file.state();
             state.bypassing -= u32::from(handle.bypasses);
             state.writers -= u32::from(handle.is_writable.load(Ordering::Relaxed));
+            if handle.write_access.get().is_some() && state.unsent_bytes() > 0 {
+                state.unsent_access = Some(self.context.client().write_access(handle.ino()));
+            }
+            if state.writers == 0 {
+                state.save = None;
+            }
             state.is_clean()
         };
         if !is_clean {

@@ -8,7 +8,7 @@ use super::handle::FileHandle;
 use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{CallError, WaitLimit};
-use proto::SessionId;
+use proto::{Ino, SessionId};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -40,16 +40,16 @@ impl Writer {
             let mut state = file.state();
             self.take_all(file, &mut state);
             state.only_in = locked_in;
-            self.queue_write_through(&mut state, offset, Bytes::copy_from_slice(data), through);
+            self.queue_write_through(file.ino, &mut state, offset, Bytes::copy_from_slice(data), through);
         }
         self.send_ready(file, true);
         timeout.wait(reply).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
     }
 
-    fn queue_write_through(&self, state: &mut State, offset: u64, plain: Bytes, through: WriteThroughSender) {
+    fn queue_write_through(&self, ino: Ino, state: &mut State, offset: u64, plain: Bytes, through: WriteThroughSender) {
         let part = Part { offset, from: 0, len: plain.len() as u32 };
         let draft = BatchDraft { parts: vec![part], plain, inline: true };
-        let stage = self.seal_inline(state, &draft);
+        let stage = self.seal_inline(ino, state, &draft);
         state.known = self.context.client().known();
         state.commit_upto = state.push_batch(draft, stage, false, Some(through));
         state.mtime = self.context.client().now();

@@ -48,7 +48,7 @@ impl UploadSlots {
 
 impl Writer {
     /// Encrypts a small batch on the calling thread.
-    pub(super) fn seal_inline(&self, state: &mut State, draft: &batch::BatchDraft) -> Stage {
+    pub(super) fn seal_inline(&self, ino: proto::Ino, state: &mut State, draft: &batch::BatchDraft) -> Stage {
         let seal = |part: &batch::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
             let sealed = self.context.keys().seal_content(plain)?;
@@ -59,7 +59,7 @@ impl Writer {
             Ok(sealed) => Stage::Inline(sealed),
             Err(error) => {
                 let failure = FsError::Sealed { what: "written content", reason: error.to_string() };
-                state.failures.add(self.context.losses().record(failure));
+                state.failures.add(self.context.record_loss(ino, failure));
                 Stage::Failed
             }
         }
@@ -125,7 +125,7 @@ impl Writer {
     fn uploaded(self: &Arc<Self>, file: &Arc<File>, seq: u64, stage: Result<Stage, FsError>) {
         let mut state = file.state();
         let stage = stage.unwrap_or_else(|error| {
-            state.failures.add(self.context.losses().record(lost(file.ino, &error)));
+            state.failures.add(self.context.record_loss(file.ino, lost(file.ino, &error)));
             Stage::Failed
         });
         if let Some(batch) = state.batches.iter_mut().find(|p| p.seq == seq) {

@@ -197,7 +197,7 @@ impl Writer {
             state.dirty_since = None;
         }
         for draft in batch::drafts(segments, self.context.inline_bytes()) {
-            let stage = if draft.inline { self.seal_inline(state, &draft) } else { Stage::Uploading };
+            let stage = if draft.inline { self.seal_inline(file.ino, state, &draft) } else { Stage::Uploading };
             let upload = (!draft.inline).then(|| draft.plain.clone());
             let seq = state.push_batch(draft, stage, append, None);
             state.uploads.extend(upload.map(|plain| (seq, plain)));
@@ -520,13 +520,12 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
             // up.
             let _ = through.send(failure.take().map_or(Ok(()), Err));
         }
-        if let Some(failure) = &failure {
-            tracing::warn!(ino = file.ino.0, error = %failure, "write-back failed, so the file lacks data that was written to it");
+        if failure.is_some() {
             writer.kernel.inval_pages(file.ino);
         }
         let mut state = file.state();
         if let Some(failure) = failure {
-            state.failures.add(writer.context.losses().record(failure));
+            state.failures.add(writer.context.record_loss(file.ino, failure));
         }
         let mut freed = 0;
         while state.batches.front().is_some_and(|p| p.seq <= last) {

@@ -3,6 +3,7 @@
 mod calls;
 mod locks;
 mod reads;
+mod saves;
 
 use bytes::Bytes;
 use kfs_client::{WaitLimit, set_aside};

@@ -4,10 +4,10 @@ use super::*;
 use crate::side_by_side;
 use kfs_client::{ClientConfig, JournalConfig};
 use kfs_fs::{Fs, NewNode, SetAttr, SetTime};
-use kfs_sim::{FaultKind, Rng};
+use kfs_sim::{FaultKind, Rng, Setup};
 use proto::log::LogError;
 use proto::log::altered::Altered;
-use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, Quota, RenameHow, XattrHow};
+use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, RenameHow, XattrHow};
 use proto::{Name, Time};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,7 +74,7 @@ struct Scenario {
     trouble: ExtraFault,
     in_share: bool,
     is_delegated: bool,
-    has_quota: bool,
+    setup: Setup,
     has_offline_reads: bool,
     outage: Duration,
 }
@@ -114,7 +114,9 @@ fn an_outage_leaves_what_the_caller_was_told() {
     side_by_side(seeds, |seed| {
         let mut rng = Rng::new(seed, "outage");
         let scenario = Scenario::draw(seed, &mut rng);
-        let found = Script::run(MACHINE_VERSION, async |script| scenario.run(script, &mut rng, &healthy).await);
+        let found = Script::run_with(scenario.setup, MACHINE_VERSION, async |script| {
+            scenario.run(script, &mut rng, &healthy).await
+        });
         if !found.is_empty() {
             wrong.lock().unwrap().push(format!("seed {seed}, {scenario:?}:\n  {}", found.join("\n  ")));
         }
@@ -244,7 +246,7 @@ impl Scenario {
             trouble: troubles[(seed + seed / 12) as usize % 4],
             in_share: rng.chance(400),
             is_delegated: rng.chance(300),
-            has_quota: rng.chance(300),
+            setup: if rng.chance(700) { Setup::Readme } else { Setup::Bare },
             has_offline_reads: rng.chance(500),
             // A session survives the short outage.
             outage: if rng.chance(250) { LONG_OUTAGE } else { Duration::from_secs(25) },
@@ -254,11 +256,6 @@ impl Scenario {
     /// Returns the violations. `healthy` has each directory's state before and after its call.
     async fn run(&self, script: &mut Script, rng: &mut Rng, healthy: &BTreeMap<&str, [String; 2]>) -> Vec<String> {
         let mut laptop = self.mount(script, 0).await;
-        if self.has_quota {
-            let (user, limit) = (laptop.fs.client().status().user, |old| Quota { bytes: Some(1 << 30), ..old });
-            let user = proto::message::UserName::new(&user).expect("a name");
-            script.admin().await.user_quota(&user, limit).await.expect("sets the quota");
-        }
         let mut places = Vec::new();
         for call in CALLS {
             let fs = laptop.fs.clone();
@@ -322,7 +319,7 @@ impl Scenario {
             let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == ExtraFault::KilledInCall);
             let is_right = match result {
                 CallResult::Success => found == *after && !names(&named),
-                CallResult::Opened => matches!(self.moment, Moment::During | Moment::After),
+                CallResult::Opened => false,
                 CallResult::Error if found == *before => !names(&named),
                 CallResult::Error => found == *after && call != "save" && self.may_reach_kafka() && is_reported,
             };
