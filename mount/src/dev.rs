@@ -108,7 +108,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             _ = signals.next() => return Ok(MountExit::Drained),
         };
         let source = OsString::from(shell.source());
-        let services = MountServices { volumes, notify: None };
+        let services = MountServices { volumes, notify: None, takeover: Default::default() };
         let mounted =
             Mounted::start_with(services, &source, &dir, &options, &extra, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // A closed stdout must not stop the mount.

@@ -33,6 +33,7 @@ pub mod dev;
 #[doc(hidden)]
 pub mod fuse;
 mod library;
+mod locate;
 mod location;
 mod metrics;
 mod mounted;

@@ -8,6 +8,7 @@
 
 mod budget;
 mod flush;
+mod losses;
 mod metrics;
 mod read_ahead;
 mod relay;
@@ -29,14 +30,15 @@ use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
 use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
 use kfs_sys::detach::{DetachError, DetachMode, detach};
 use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
-use kfs_sys::options::{ExtraOptions, MountOptions};
+use kfs_sys::options::{ExtraOptions, MountOptions, Source};
 use kfs_sys::signals::{Signals, Stop};
 use kfs_sys::supervisor::Supervisor;
 use kfs_sys::users_of::{SCAN_TIMEOUT, users_of};
+use losses::{LossFinder, Strays};
 use serde_json::json;
 use std::ffi::OsStr;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -58,6 +60,7 @@ pub struct Mounted {
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
+    losses: Arc<LossFinder>,
     session_end: oneshot::Receiver<std::io::Result<()>>,
 }
 
@@ -65,6 +68,16 @@ pub struct Mounted {
 pub struct MountServices {
     pub volumes: Arc<Volumes>,
     pub notify: Option<Arc<Notifier>>,
+    pub takeover: Takeover,
+}
+
+/// How a mount follows an earlier one on its directory.
+#[derive(Default)]
+pub struct Takeover {
+    /// The running mount to replace.
+    pub old: Option<MountIdentity>,
+    /// Where to move files that programs save in the bare directory in between.
+    pub strays_dir: Option<PathBuf>,
 }
 
 /// How a mount ended.
@@ -79,7 +92,7 @@ pub enum MountExit {
 impl Mounted {
     /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
     pub(crate) fn start_with(
-        MountServices { volumes, notify }: MountServices,
+        MountServices { volumes, notify, takeover }: MountServices,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
@@ -92,7 +105,8 @@ impl Mounted {
         }
         volumes.root().ask_statfs_ahead();
         volumes.root().enable_close_reports();
-        let attached = attach::attach_with(source, dir, options, &extra.labels)?;
+        volumes.root().guard_saves();
+        let (attached, exposed) = attach::attach_over(source, dir, options, &extra.labels, takeover.old.as_ref())?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
             // The caller reports the original error. If the detach fails too, the supervisor cleans up.
@@ -119,7 +133,10 @@ impl Mounted {
             .context("cannot start a thread")
             .map_err(undo)?;
         let budget = Arc::new(UnmountBudget::new(umount_timeout));
-        let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, session_end };
+        let strays = exposed.map(|below| Strays::new(below, takeover.strays_dir));
+        let remote_root = Path::new("/").join(Source::parse(source).map(|source| source.path).unwrap_or_default());
+        let losses = LossFinder::start(volumes.clone(), identity.mountpoint(), remote_root, strays);
+        let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, losses, session_end };
         mounted.start_control_sockets(source, options, extra, joining);
         Ok(mounted)
     }
@@ -140,6 +157,7 @@ impl Mounted {
             notify: self.notify.clone(),
             identity: self.identity.clone(),
             budget: self.budget.clone(),
+            losses: self.losses.clone(),
             serving,
         });
         let admits_account = options.allow_other && rustix::process::geteuid().is_root();
@@ -208,6 +226,7 @@ impl Mounted {
             }
             () = immediate_stop_signal(signals) => self.unsent_now().await,
         };
+        self.losses.hand_over();
         if left.is_empty() {
             self.volumes.close().await;
             return MountExit::Drained;
@@ -380,6 +399,7 @@ struct Control {
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
+    losses: Arc<LossFinder>,
     /// This thread ends when the kernel releases the filesystem.
     serving: JoinHandle<()>,
 }
@@ -392,7 +412,8 @@ impl Control {
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,
             "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
-            "failed_calls": self.volumes.failed_calls(), "memory_cache": self.volumes.root().memory_cache_status(),
+            "failed_calls": self.volumes.failed_calls(), "losses": self.losses.all(),
+            "memory_cache": self.volumes.root().memory_cache_status(),
             "speed": Speed::of(self.volumes.root().client()), "bwlimit": self.volumes.home().bwlimit(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
@@ -433,7 +454,7 @@ impl Controlled for Control {
     }
 
     fn flush(&self, timeout: Duration) -> Flushing {
-        let flushing = flush::run(self.volumes.clone(), self.identity.clone(), timeout);
+        let flushing = flush::run(self.volumes.clone(), self.losses.clone(), self.identity.clone(), timeout);
         Box::pin(async { flushing.await.map_err(|error| format!("{error:#}")) })
     }
 

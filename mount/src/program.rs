@@ -4,7 +4,9 @@
 //! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
 //! once it has read the remote directory and mounted it.
 
-use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted};
+mod replace;
+
+use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted, Takeover};
 use crate::notify::{self, Notifier};
 use crate::recovery::{replay_before_mount, replay_periodically};
 use anyhow::Context;
@@ -35,6 +37,7 @@ use kfs_sys::umount;
 use proto::config::{Config, Options};
 use proto::log::LogError;
 use proto::message::MarkId;
+use replace::OldMount;
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -60,6 +63,10 @@ pub(crate) struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
+    /// Take the place of the mount that runs on DIR, even if it is busy, and keep its source and options unless others
+    /// are given.
+    #[arg(long)]
+    replace: bool,
     /// Mount options, separated by commas.
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<OsString>,
@@ -78,6 +85,8 @@ struct MountRequest {
     extra: ExtraOptions,
     foreground: bool,
     verbose: bool,
+    /// The running mount to replace.
+    old: Option<OldMount>,
     /// The exit code for anything that fails.
     failure_code: u8,
 }
@@ -119,6 +128,23 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     if options.remount {
         return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, &extra, 1);
     }
+    let dir = args.dir.as_deref().unwrap_or(args.source.as_ref());
+    let old = match args.replace.then(|| OldMount::find(dir)).transpose() {
+        Ok(old) => old.flatten(),
+        Err(error) => return report_exit("kfs-mount", Err(error), 1),
+    };
+    if let Some(old) = &old {
+        let combined = old.options(&options).and_then(|(mut options, mut extra)| {
+            args.options.iter().try_for_each(|text| extra.add(&mut options, text, false))?;
+            // The command must fail, not wait, while the new mount cannot log in.
+            options.background = false;
+            Ok((options, extra))
+        });
+        (options, extra) = match combined {
+            Ok(combined) => combined,
+            Err(error) => return report_exit("kfs-mount", Err(error), 1),
+        };
+    }
     let missing = match Source::parse(&args.source) {
         Ok(_) => "the directory to mount on is missing after the source",
         Err(_) => "the source is missing; write USER@HOST:PORT before the directory, or run `kfs login` first",
@@ -129,6 +155,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
             return report_exit("kfs-mount", Err(format!("the source comes before the directory: {source} {dir}")), 1);
         }
         Some(dir) => Some((args.source, dir)),
+        None if let Some(old) = &old => Some((old.entry.source.clone(), args.source.into())),
         None if Source::parse(&args.source).is_ok() => None,
         None => match saved_source(&options, &extra) {
             Ok(source) => source.map(|source| (source, args.source.into())),
@@ -141,7 +168,17 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     };
     let (foreground, options) = (args.foreground, options.by_hand());
     run(
-        MountRequest { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failure_code: 1 },
+        MountRequest {
+            name: "kfs-mount",
+            source,
+            dir,
+            options,
+            extra,
+            foreground,
+            verbose: false,
+            old,
+            failure_code: 1,
+        },
         Launcher::Direct,
     )
 }
@@ -219,6 +256,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
             extra,
             foreground: false,
             verbose,
+            old: None,
             failure_code: helper::FAILED,
         },
         Launcher::Mount8,
@@ -271,6 +309,8 @@ struct PreparedMount {
     journals: Option<PathBuf>,
     /// The dead mount that this mount replaces.
     dead: Option<MountIdentity>,
+    /// Where to move files that are saved in the bare directory during a restart.
+    strays_dir: Option<PathBuf>,
     /// The time to show, from the option `at=`.
     at: Option<Moment>,
 }
@@ -292,7 +332,7 @@ impl PreparedMount {
 
 fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
     let source = Source::parse(&call.source)?;
-    let dir = attach::preflight(&call.dir, &call.options)?;
+    let dir = attach::preflight_over(&call.dir, &call.options, call.old.as_ref().map(|old| &old.identity))?;
     let mut layer = Options {
         config: call.options.config.clone(),
         brokers: Some(source.brokers.join(",")),
@@ -330,7 +370,18 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
         cache.prepare()?;
     }
     let journals = journal_dir().filter(|journals| !attach::covers(&dir, journals));
-    Ok(PreparedMount { source, dir, login, config, journals, dead: None, at: call.extra.at.clone().map(Moment::from) })
+    // With `nonempty`, the directory's files may be meant to stay there.
+    let strays_dir = journals.as_ref().filter(|_| !call.options.nonempty).map(|dir| dir.join("unsaved"));
+    Ok(PreparedMount {
+        source,
+        dir,
+        login,
+        config,
+        journals,
+        dead: None,
+        strays_dir,
+        at: call.extra.at.clone().map(Moment::from),
+    })
 }
 
 fn disk_cache_config(config: &Config) -> Option<DiskCacheConfig> {
@@ -402,6 +453,7 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
                 // restart.
                 call.options.nonempty = true;
                 call.options.background = true;
+                call.old = None;
             }
             Err(error) => {
                 readiness.failed(call.failure_code, &error.to_string());
@@ -444,12 +496,23 @@ fn serve(
     let ended = runtime.block_on(async {
         let started = async {
             let mut signals = Signals::listen().context("cannot listen for signals")?;
-            let metrics = call.extra.metrics.map(MountMetrics::serve).transpose()?;
+            let serve_metrics = |address| match &call.old {
+                Some(old) if old.has_metrics_on(address) => Ok(MountMetrics::serve_when_free(address)),
+                _ => MountMetrics::serve(address),
+            };
+            let metrics = call.extra.metrics.map(serve_metrics).transpose()?;
             let (fs, has_waited) = tokio::select! {
                 opened = open_with_retries(call, &prepared, &mut readiness) => opened?,
                 _ = signals.next() => anyhow::bail!("interrupted"),
             };
-            if let Err(error) = prepared.ensure_still_wanted() {
+            let is_wanted = match call.old.clone() {
+                Some(old) => tokio::select! {
+                    drained = tokio::task::spawn_blocking(move || old.drain()) => drained?,
+                    _ = signals.next() => Err(anyhow::anyhow!("interrupted")),
+                },
+                None => prepared.ensure_still_wanted(),
+            };
+            if let Err(error) = is_wanted {
                 kfs_routing::close(fs.client()).await;
                 return Err(error);
             }
@@ -463,17 +526,24 @@ fn serve(
                 true => Some(Notifier::start(volumes.clone(), call.extra.share_dirs).await?),
                 false => None,
             };
-            let services = MountServices { volumes, notify };
+            let takeover = Takeover {
+                old: call.old.as_ref().map(|old| old.identity.clone()),
+                strays_dir: prepared
+                    .strays_dir
+                    .as_ref()
+                    .map(|dir| dir.join(format!("{}-{}", client.now().secs, std::process::id()))),
+            };
+            let services = MountServices { volumes, notify, takeover };
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
                 // The caller has already been told of success, so new files must not fail the mount.
                 options.nonempty = true;
                 if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
-                    let dir = dir.display();
-                    tracing::warn!(
-                        "files saved in {dir} before it was mounted are hidden below the mount; unmount to reach them"
-                    );
+                    services.volumes.root().note_loss(&format!(
+                        "files saved in {} before it was mounted are hidden below the mount; unmount to reach them",
+                        kfs_sys::text::shown(dir)
+                    ));
                 }
             }
             let mounted =
@@ -500,8 +570,9 @@ fn serve(
             let (source, dir) = (call.source.display(), prepared.dir.display());
             kfs_sys::logs::say(format_args!("{}: {source} mounted on {dir}", call.name));
         }
-        if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() {
-            // The process that started the mount was interrupted or killed, so undo the mount.
+        if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() && call.old.is_none() {
+            // The process that started the mount was interrupted or killed, so undo the mount. A replaced one cannot
+            // come back, so its successor stays.
             mounted.abort().await;
             return Err(());
         }

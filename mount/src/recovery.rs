@@ -36,7 +36,7 @@ pub async fn replay_before_mount(client: &Client, login: Login) -> anyhow::Resul
         if left.is_empty() {
             return Ok(());
         }
-        replay(login.clone(), login.timeout).await?;
+        replay(client, login.clone(), login.timeout).await?;
         if tokio::task::spawn_blocking(move || removed_journals(left)).await?.is_empty() {
             return Ok(());
         }
@@ -51,7 +51,7 @@ pub async fn replay_periodically(client: Client, login: Login) {
         tokio::time::sleep(SCAN_INTERVAL).await;
         let Some(left) = orphaned_journals(&client, &login).await else { continue };
         if let Some(journal) = left.iter().find(|journal| before.contains(journal) && !tried.contains(journal)) {
-            match replay(login.clone(), REPLAY_TIMEOUT).await {
+            match replay(&client, login.clone(), REPLAY_TIMEOUT).await {
                 Ok(()) => {
                     let all = left.clone();
                     let report = move || {
@@ -99,11 +99,12 @@ fn log_replay(journal: &Path) {
     }
 }
 
-async fn replay(login: Login, limit: Duration) -> anyhow::Result<()> {
+async fn replay(mount: &Client, login: Login, limit: Duration) -> anyhow::Result<()> {
     let config = tokio::task::spawn_blocking(move || login.connect()).await??;
     // Connecting adopts the journals that no other client holds.
     let client = Client::connect(config).await?;
     client.drain(limit).await;
+    client.interrupted_files().into_iter().for_each(|ino| mount.set_interrupted(ino, true));
     let left = client.unanswered();
     client.close().await;
     anyhow::ensure!(left.is_empty(), ConnectError::Left { error: CallError::TimedOut { waited: limit } });

@@ -55,6 +55,7 @@ mod recipes;
 mod recover;
 mod refusals;
 mod rekey;
+mod restarts;
 mod restore_points;
 mod rights;
 mod round_trips;

@@ -70,6 +70,24 @@ fn msync_reports_an_exceeded_quota() {
 }
 
 #[test]
+fn mapped_writes_beyond_the_quota_fail_the_flush_and_fallocate_refuses_them() {
+    let mount = mounted("maps-lost");
+    shared().server_command(&["user", "quota", "maps-lost", "--bytes", "1M"]).finish().unwrap();
+    let path = mount.join("result");
+    let file = File::create(&path).unwrap();
+    let allocate = |len: usize| rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len as u64);
+    assert_eq!((allocate(LEN), allocate(1 << 20)), (Err(rustix::io::Errno::DQUOT), Ok(())));
+    file.set_len(LEN as u64).unwrap();
+    Map::of(&path, LEN, MapFlags::SHARED).set(0, &vec![b'x'; LEN]);
+    drop(file);
+    let error = crate::restarts::failed_flush(mount.path());
+    assert!(error.contains("\"result\"") && error.contains("quota"), "{error}");
+    assert!(shared().mount_status(&mount).unwrap()["losses"][0].as_str().unwrap().contains("result"));
+    let stored = fs::read(shared().mount("maps-lost").unwrap().join("result")).unwrap();
+    assert!(fs::read(&path).unwrap() == stored, "the writer's mount shows data that the server lacks");
+}
+
+#[test]
 fn msync_stores_mapped_writes_on_the_server() {
     let mount = mounted("maps");
     let other = shared().mount("maps").unwrap();

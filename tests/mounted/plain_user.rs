@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Name filters of the tests to run.
-const SAMPLE: [&str; 13] = [
+const SAMPLE: [&str; 14] = [
     "jobs::git_works",
     "events::read_only",
     "files::",
@@ -22,6 +22,7 @@ const SAMPLE: [&str; 13] = [
     "owners::",
     "quota::writes_report_the_quota",
     "refusals::a_mountpoint",
+    "restarts::",
     "sync::folders_merge",
 ];
 

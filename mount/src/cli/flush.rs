@@ -42,7 +42,7 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
         Target::Mount(mut mount) => {
             // Reconnect after a wait, because the mount closes idle connections.
             let hello = mount.hello().clone();
-            if wait_for_predecessors(&hello, deadline)? {
+            if flush_replaced(&hello, deadline)? | wait_for_predecessors(&hello, deadline)? {
                 *mount = control::connect_for(hello.mount.mountpoint())?;
             }
             mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))
@@ -50,6 +50,20 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
         Target::Folder(dir) if status::flush::ask(&dir, deadline)? => Ok(()),
         Target::Folder(dir) => super::sync::flush(dir, deadline),
     }
+}
+
+/// Flushes the earlier mounts of this directory that still serve open files. Returns whether there were any.
+fn flush_replaced(mount: &Hello, deadline: Instant) -> Result<bool> {
+    let mut all = control::connect_replaced(mount);
+    for earlier in &mut all {
+        match earlier.flush(deadline.saturating_duration_since(Instant::now())) {
+            Ok(Ok(())) => {}
+            // Its last file was closed meanwhile.
+            Err(_) if earlier.wait_for_end(control::ANSWER_TIMEOUT) => {}
+            failed => failed?.map_err(|why| anyhow!("in the earlier mount (pid {}): {why}", earlier.hello().pid))?,
+        }
+    }
+    Ok(!all.is_empty())
 }
 
 /// Waits for earlier mounts of this directory to exit, because each keeps its journal until it has sent it or given up.

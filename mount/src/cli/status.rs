@@ -115,9 +115,11 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     let status = connection.status()?;
     let hello = connection.hello();
     let mountpoint = place.as_ref().map_or_else(|| hello.mountpoint.clone(), |place| place.display().to_string());
+    let replaced = place.iter().flat_map(|_| control::connect_replaced(hello));
+    let replaced = Vec::from_iter(replaced.map(|earlier| earlier.hello().pid));
     if as_json {
         let whole = json!({ "mountpoint": mountpoint, "source": hello.source, "pid": hello.pid,
-            "mounted": place.is_some(), "status": status });
+            "mounted": place.is_some(), "status": status, "replaced_pids": replaced });
         return Ok(whole.to_string());
     }
     let client = &status["client"];
@@ -126,7 +128,12 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     let total = |key: &str| number(&client[key]) + shares().map(|share| number(&share["client"][key])).sum::<u64>();
     let seconds = |value: &Value| number(value) as f64 / 1000.0;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
-    if place.is_none() {
+    for pid in replaced {
+        lines.push(format!("  the earlier mount (pid {pid}) still serves what programs had open in it"));
+    }
+    if place.is_none() && hello.is_served {
+        lines.push("  unmounted or replaced; ends when no program uses it any more".to_owned());
+    } else if place.is_none() {
         lines.push("  unmounted, sending pending changes in the background".to_owned());
     }
     lines.push(connection_line(&status));
@@ -144,6 +151,9 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     }
     for call in status["failed_calls"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.push(format!("  a failed call {call}"));
+    }
+    for loss in status["losses"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        lines.push(format!("  LOSS: {loss}"));
     }
     lines.extend(conflict_lines(&status["conflicts"]));
     match &client["journal"] {

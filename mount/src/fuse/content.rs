@@ -1,6 +1,6 @@
 //! Translates the calls that read and change an open file's content.
 
-use super::convert::{copy_reply, data_reply, empty_reply, fallocate_mode, log_errno, seek_reply};
+use super::convert::{copy_reply, data_reply, empty_reply, fallocate_mode, log_errno, route_errno, seek_reply};
 use super::credentials::{group_check, setid_check};
 use super::notify::HELPER_HANDLE;
 use super::{KfsFuse, routed};
@@ -39,10 +39,20 @@ impl KfsFuse {
         (write_flags, flags): (WriteFlags, OpenFlags),
         reply: ReplyWrite,
     ) {
-        let fs = routed!(reply, self.router.writable(ino.0));
+        // No program waits for the write-back of a memory mapping, so its failure is a loss.
+        let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let mapped_in = is_cached.then(|| self.router.nearest(ino.0));
+        let fail = move |reply: ReplyWrite, errno: Errno| {
+            mapped_in.inspect(|fs| fs.lose_mapped_write(ino.0, errno.into()));
+            reply.error(errno);
+        };
+        let fs = match self.router.writable(ino.0) {
+            Ok(fs) => fs,
+            Err(error) => return fail(reply, route_errno(error)),
+        };
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
         // Write-back of a memory mapping has no calling process, so it does not clear setuid bits.
-        let clears_privileges = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
+        let clears_privileges = !is_cached && fs.is_armed(ino.0);
         if !clears_privileges {
             let timer = crate::metrics::CALLS.start("write");
             // The common case copies straight from the kernel's buffer.
@@ -52,11 +62,10 @@ impl KfsFuse {
                     drop(timer);
                     return self.busy_poll.wait_for_call();
                 }
-                Err(error) => return reply.error(log_errno("write", error)),
+                Err(error) => return fail(reply, log_errno("write", error)),
                 Ok(None) => _ = timer.map(|timer| timer.stop_and_discard()),
             }
         }
-        let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let (data, wait_limit) = (data.to_vec(), self.io_wait_limit(&fs, req, Kind::Ordinary));
         let is_in_group = group_check(req);
         let work = async move {
@@ -72,9 +81,9 @@ impl KfsFuse {
             }
             Ok(written)
         };
-        self.run_call("write", reply, work, |reply, result| match result {
+        self.run_call("write", reply, work, move |reply, result| match result {
             Ok(written) => reply.written(written),
-            Err(errno) => reply.error(errno),
+            Err(errno) => fail(reply, errno),
         });
     }
 

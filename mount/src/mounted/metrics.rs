@@ -21,6 +21,19 @@ impl MountMetrics {
         Ok(metrics)
     }
 
+    /// [`Self::serve`] once a replaced mount has released the address.
+    pub fn serve_when_free(address: SocketAddr) -> Arc<MountMetrics> {
+        let metrics = Arc::new(MountMetrics::default());
+        let source = metrics.clone();
+        tokio::spawn(async move {
+            while Endpoint::bind(address).and_then(|endpoint| endpoint.serve(source.clone())).is_err() {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+            declare_errors();
+        });
+        metrics
+    }
+
     pub fn attach(&self, volumes: &Arc<Volumes>) {
         self.0.get_or_init(|| Arc::downgrade(volumes));
     }

@@ -15,13 +15,14 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::MountFlags;
 
 use super::control::lock_mounting;
 use super::detach::{DetachMode, detach};
+use super::exposed::{self, Exposed};
 use super::mountinfo::{MountEntry, MountIdentity, MountpointState, examine};
 use super::options::{Labels, MountOptions};
 
@@ -49,7 +50,7 @@ pub enum AttachError {
     NotADirectory(PathBuf),
     #[error("mountpoint {} is not empty; choose an empty directory, or hide its content with -o nonempty", .0.display())]
     NotEmpty(PathBuf),
-    #[error("{} is already mounted on {}; unmount it first: umount {}", .what.to_string_lossy(), .dir.display(), .dir.display())]
+    #[error("{} is already mounted on {}; use `kfs-mount --replace`, or unmount it first: umount {}", .what.to_string_lossy(), .dir.display(), .dir.display())]
     AlreadyMounted { dir: PathBuf, what: OsString },
     #[error("mountpoint {} is a {fstype} mount that does not respond; unmount it first: umount -l {}", .dir.display(), .dir.display())]
     DeadForeign { dir: PathBuf, fstype: String },
@@ -86,7 +87,12 @@ pub fn covers(mountpoint: &Path, path: &Path) -> bool {
 /// dead kfs mount stays until [`attach`], so that programs cannot write to the directory below it. Returns the path
 /// without symbolic links.
 pub fn preflight(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
-    let (dir, _) = usable_mountpoint(dir, options)?;
+    preflight_over(dir, options, None)
+}
+
+/// [`preflight`] that accepts the running mount `old` on the directory.
+pub fn preflight_over(dir: &Path, options: &MountOptions, old: Option<&MountIdentity>) -> Result<PathBuf, AttachError> {
+    let (dir, _) = usable_mountpoint(dir, options.nonempty, old)?;
     if !is_root() {
         refuse_options_for_root(options)?;
     }
@@ -119,13 +125,35 @@ pub fn attach_with(
     options: &MountOptions,
     labels: &Labels,
 ) -> Result<Attached, AttachError> {
+    Ok(attach_over(source, dir, options, labels, None)?.0)
+}
+
+/// [`attach_with`] that takes the place of the running mount `old`, which is detached lazily. Also returns the directory
+/// below, if programs could reach it between an earlier mount and this one.
+pub fn attach_over(
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+    old: Option<&MountIdentity>,
+) -> Result<(Attached, Option<Exposed>), AttachError> {
     // Without the lock, mounting still works unless another process mounts on this directory at the same time.
     let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
-    let (dir, dead) = usable_mountpoint(dir, options)?;
-    let fd = match dead {
-        None => mount(source, &dir, options, labels)?,
-        Some(dead) => mount_in_place_of(&dead, source, &dir, options, labels)?,
+    let (dir, earlier) = usable_mountpoint(dir, options.nonempty, old)?;
+    let swapped = earlier.as_ref().filter(|_| is_root()).and_then(|entry| replace(entry, source, options, labels).ok());
+    let (fd, exposed) = match swapped {
+        Some(fd) => (fd, None),
+        None => {
+            if earlier.is_some() {
+                exposed::begin_restart(&dir);
+                detach_earlier(&dir, old)?;
+            }
+            let since = exposed::restart_time(&dir).or(earlier.map(|_| SystemTime::now()));
+            let exposed = since.and_then(|since| Exposed::open(&dir, since));
+            (mount(source, &dir, options, labels)?, exposed)
+        }
     };
+    exposed::end_restart(&dir);
     match MountIdentity::at(&dir) {
         Ok(Some((identity, entry))) if entry.is_kfs() => {
             if is_root()
@@ -133,7 +161,7 @@ pub fn attach_with(
             {
                 tracing::debug!("cannot update utab, so umount(8) may not wait for pending changes: {e}");
             }
-            Ok(Attached { fd, identity })
+            Ok((Attached { fd, identity }, exposed))
         }
         Ok(_) => Err(AttachError::Other { dir, why: io::Error::other("the new mount has disappeared") }),
         Err(why) => Err(AttachError::Other { dir, why }),
@@ -157,56 +185,35 @@ fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) ->
     if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
 }
 
-/// Replaces a dead mount, if possible without exposing the directory below it.
-fn mount_in_place_of(
-    dead: &MountEntry,
-    source: &OsStr,
-    dir: &Path,
-    options: &MountOptions,
-    labels: &Labels,
-) -> Result<OwnedFd, AttachError> {
-    if is_root()
-        && options.nonempty
-        && let Ok(fd) = replace(dead, source, options, labels)
-    {
-        return Ok(fd);
-    }
-    let dir = bare_mountpoint(dir, options)?;
-    let below = std::fs::File::open(&dir);
-    let fd = mount(source, &dir, options, labels)?;
-    if let Ok(below) = below
-        && let Ok(mut entries) = std::fs::read_dir(format!("/proc/self/fd/{}", below.as_raw_fd()))
-        && entries.next().is_some()
-    {
-        tracing::warn!(
-            "files are hidden below the mount on {}, possibly saved while it restarted; unmount to reach them",
-            dir.display()
-        );
-    }
-    Ok(fd)
-}
-
-/// Detaches the dead kfs mounts on `dir`, and returns its resolved path.
-fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
+/// Detaches `old` and the dead kfs mounts on `dir`.
+fn detach_earlier(dir: &Path, old: Option<&MountIdentity>) -> Result<(), AttachError> {
     // Detaching a dead mount may uncover another one.
     for _ in 0..8 {
-        let (dir, dead) = usable_mountpoint(dir, options)?;
-        let Some(dead) = dead else { return Ok(dir) };
-        tracing::info!(dir = %dir.display(), source = ?dead.source, "detaching a dead kfs mount");
-        MountIdentity::of(&dead)
+        let (dir, earlier) = usable_mountpoint(dir, true, old)?;
+        let Some(earlier) = earlier else { return Ok(()) };
+        tracing::info!(dir = %dir.display(), source = ?earlier.source, "detaching an earlier kfs mount");
+        MountIdentity::of(&earlier)
             .map_err(|e| e.to_string())
             .and_then(|identity| detach(&identity, DetachMode::Lazy).map_err(|e| e.to_string()))
-            .map_err(|why| AttachError::DeadKfs { dir, why })?;
+            .map_err(|why| match old {
+                Some(_) => AttachError::Other { dir, why: io::Error::other(why) },
+                None => AttachError::DeadKfs { dir, why },
+            })?;
     }
     Err(AttachError::DeadKfs { dir: dir.to_owned(), why: "dead mounts are stacked there".to_owned() })
 }
 
-/// Checks that `dir` can be mounted on. Returns its resolved path, and the dead kfs mount on it, if any.
-fn usable_mountpoint(dir: &Path, options: &MountOptions) -> Result<(PathBuf, Option<MountEntry>), AttachError> {
+/// Checks that `dir` can be mounted on. Returns its resolved path, and the kfs mount on it that is dead or `old`.
+fn usable_mountpoint(
+    dir: &Path,
+    may_hide: bool,
+    old: Option<&MountIdentity>,
+) -> Result<(PathBuf, Option<MountEntry>), AttachError> {
     let (dir, state) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
     match state {
         MountpointState::Empty => Ok((dir, None)),
-        MountpointState::NotEmpty if options.nonempty => Ok((dir, None)),
+        MountpointState::NotEmpty if may_hide || exposed::restart_time(&dir).is_some() => Ok((dir, None)),
+        MountpointState::Mounted(entry) if old.is_some_and(|old| old.is_entry(&entry)) => Ok((dir, Some(entry))),
         MountpointState::NotEmpty => Err(AttachError::NotEmpty(dir)),
         MountpointState::Missing => Err(AttachError::Missing(dir)),
         MountpointState::NotADirectory => Err(AttachError::NotADirectory(dir)),
@@ -248,14 +255,14 @@ fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Opti
     pairs
 }
 
-/// Mounts beneath a dead mount and then detaches that, so that no program can write to the directory below in between.
+/// Mounts beneath an earlier mount and then detaches that, so that no program can write to the directory below in between.
 /// Needs root and Linux 6.5.
-fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
+fn replace(earlier: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
     use rustix::mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
         fsconfig_set_string, fsmount, fsopen, move_mount,
     };
-    let identity = MountIdentity::of(dead)?;
+    let identity = MountIdentity::of(earlier)?;
     let fd = open_dev_fuse().map_err(io::Error::other)?;
     let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", source)?;

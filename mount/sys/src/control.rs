@@ -233,6 +233,12 @@ pub(super) fn lock_mounting() -> io::Result<File> {
     Ok(dir)
 }
 
+/// A file in which one mount of `mountpoint` leaves a note for the next. It lasts until a reboot at most.
+pub fn note_file(mountpoint: &Path, kind: &str) -> io::Result<PathBuf> {
+    let dir = RunDir::mine().and_then(|dir| RunDir::at(&dir.path.join("notes"))).map_err(io::Error::other)?;
+    Ok(dir.path.join(format!("{}.{kind}", socket_prefix(mountpoint))))
+}
+
 /// Locks a file or directory that other processes lock only briefly.
 pub(super) fn lock_within(file: &File, limit: Duration) -> io::Result<()> {
     let begun = Instant::now();
@@ -333,6 +339,15 @@ pub fn connect_all() -> Vec<Connection> {
 /// [`connect_all`] for one mountpoint.
 pub fn connect_at(mountpoint: &Path) -> Vec<Connection> {
     connect_own(Some(mountpoint))
+}
+
+/// Connects to the earlier daemons of `current`'s directory that are detached, but still serve files that were open.
+pub fn connect_replaced(current: &Hello) -> Vec<Connection> {
+    let (mut all, mounts) = (connect_at(current.mount.mountpoint()), read().unwrap_or_default());
+    all.retain(|Connection { hello, .. }| {
+        hello.pid != current.pid && hello.is_served && hello.mount.find(&mounts).is_none()
+    });
+    all
 }
 
 fn connect_own(at: Option<&Path>) -> Vec<Connection> {

@@ -8,6 +8,7 @@
 //! | [`mountinfo`] | Reads the mount table, and checks mountpoints |
 //! | [`attach`], [`detach`] | Mounts and unmounts |
 //! | [`daemon`], [`supervisor`] | Starts the background process, and restarts it after a crash |
+//! | [`exposed`] | Finds files that were saved below a restarting mount |
 //! | [`control`] | The socket for `kfs status`, flushes and the drain before an unmount |
 //! | [`signals`], [`interrupt`] | Signals to the daemon, and to programs that wait for it |
 //! | [`users_of`] | Finds the processes that keep a mount busy |
@@ -91,6 +92,7 @@ pub mod automount;
 pub mod control;
 pub mod daemon;
 pub mod detach;
+pub mod exposed;
 pub mod group;
 pub mod helper;
 pub mod holder;

@@ -61,6 +61,9 @@ impl Supervisor {
     pub fn fork() -> Result<Self, DaemonError> {
         let forked = fork(|mut watch| {
             if let Some(identity) = watch.wait_for_last_mount().flatten() {
+                if let Some(dead) = identity.now() {
+                    super::exposed::begin_restart(dead.mountpoint());
+                }
                 // An error cannot be reported here. The next mount on this directory detaches the dead one.
                 let _ = detach(&identity, DetachMode::Force);
             }

@@ -1,0 +1,72 @@
+//! Finds the files that programs saved below a mountpoint while its mount restarted.
+//!
+//! Only root can swap mounts atomically. Nor can the directory be made read-only meanwhile, because `fusermount3`
+//! requires write access to it.
+
+use crate::control::note_file;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+/// File times come from a coarse clock, which lags by up to a tick.
+const CLOCK_TICK: Duration = Duration::from_millis(20);
+const RESTART_NOTE: &str = "restart";
+/// After this long without a mount, the files in a directory are probably meant to be there.
+const MAX_RESTART: Duration = Duration::from_secs(3600);
+
+/// The directory below a mount, which programs could reach for a time.
+#[derive(Debug)]
+pub struct Exposed {
+    dir: File,
+    since: SystemTime,
+}
+
+impl Exposed {
+    /// Opens the directory, which has been bare `since` then. Call it before mounting.
+    pub(crate) fn open(dir: &Path, since: SystemTime) -> Option<Exposed> {
+        Some(Exposed { dir: File::open(dir).ok()?, since: since - CLOCK_TICK })
+    }
+
+    /// The entries that have changed since the exposure began. A program that entered the directory then can still add
+    /// more.
+    pub fn saved_names(&self) -> Vec<OsString> {
+        let changed = |meta: fs::Metadata| {
+            SystemTime::UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32)
+        };
+        let entries = fs::read_dir(self.path()).into_iter().flatten().flatten();
+        let saved = entries.filter(|entry| entry.metadata().is_ok_and(|meta| changed(meta) >= self.since));
+        saved.map(|entry| entry.file_name()).collect()
+    }
+
+    /// Moves an entry into `to`, which is created for this user alone. Never replaces a file there.
+    pub fn move_out(&self, name: &OsStr, to: &Path) -> io::Result<()> {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(to)?;
+        Ok(renameat_with(&self.dir, name, CWD, to.join(name), RenameFlags::NOREPLACE)?)
+    }
+
+    fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.dir.as_raw_fd()).into()
+    }
+}
+
+/// Notes that a killed mount is about to be detached, and that its service manager will mount again.
+pub(crate) fn begin_restart(dir: &Path) {
+    // Without the note, the next mount refuses a directory that is not empty.
+    let _ = note_file(dir, RESTART_NOTE).and_then(File::create);
+}
+
+/// When the restart of the mount on `dir` began, if one is in progress.
+pub(crate) fn restart_time(dir: &Path) -> Option<SystemTime> {
+    let begun = note_file(dir, RESTART_NOTE).and_then(fs::metadata).and_then(|meta| meta.modified()).ok()?;
+    (begun.elapsed().unwrap_or_default() < MAX_RESTART).then_some(begun)
+}
+
+pub(crate) fn end_restart(dir: &Path) {
+    // Usually there is no note.
+    let _ = note_file(dir, RESTART_NOTE).and_then(fs::remove_file);
+}

@@ -1,0 +1,122 @@
+//! What happens to open files and saves when a mount is replaced or killed.
+
+use crate::{in_own_process, mounted, shared};
+use harness::cluster::{READY_BOUND, is_mounted, is_root};
+use harness::{Mount, Process, run};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+fn status(dir: &Path) -> String {
+    shared().shell(r#"kfs status "$1""#).arg(dir).finish().unwrap().text()
+}
+
+/// The error of a flush that must fail. The next one must succeed.
+pub fn failed_flush(dir: &Path) -> String {
+    let flush = || shared().shell(r#"kfs flush "$1""#).arg(dir);
+    let failed = flush().run().unwrap();
+    assert_eq!(failed.code(), 1, "{failed:?}");
+    flush().finish().unwrap();
+    failed.stderr
+}
+
+#[test]
+fn a_busy_mount_is_replaced_and_its_open_files_stay_usable() {
+    in_own_process(|| {
+        shared().user_add("upgrader").unwrap();
+        let old = shared().mount_with("upgrader", "noexec,umask=027,timeout=45s,cache=8M").unwrap();
+        fs::write(old.join("note"), "text").unwrap();
+        let mut log = File::create(old.join("log")).unwrap();
+        log.write_all(b"before ").unwrap();
+        let replace = |args: &str| shared().shell(&format!(r#"kfs-mount --replace {args} "$1""#)).arg(old.path());
+        let wrong = shared().dir().join("upgrader.wrong");
+        fs::copy(shared().password_file("upgrader"), &wrong).unwrap();
+        fs::write(&wrong, harness::Cluster::password("another")).unwrap();
+        replace(&format!("-o password_file={}", wrong.display())).refused(1).unwrap();
+        assert!(status(old.path()).contains(&format!("{} (pid {})", old.path().display(), old.pid())));
+
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while is_root() && !is_done.load(Ordering::Relaxed) {
+                    assert_eq!(fs::read_to_string(old.join("note")).unwrap(), "text");
+                    std::thread::sleep(std::time::Duration::from_micros(200));
+                }
+            });
+            let replaced = replace("").finish();
+            is_done.store(true, Ordering::Relaxed);
+            replaced.unwrap();
+        });
+        assert!(status(old.path()).contains(&format!("the earlier mount (pid {})", old.pid())));
+        log.write_all(b"after").unwrap();
+        let check = r#"kfs flush "$1"; stat -c %a "$1/note"; findmnt -no OPTIONS "$1""#;
+        let shown = shared().shell(check).arg(old.path()).finish().unwrap().text();
+        assert!(shown.starts_with("640\n") && shown.contains("noexec") && shown.lines().count() == 2, "{shown}");
+        assert_eq!(fs::read_to_string(old.join("log")).unwrap(), "before after");
+        drop(log);
+        old.wait_gone().unwrap();
+        assert!(!status(old.path()).contains("earlier mount"));
+        Mount::at(old.path()).expect("the new mount stays").unmount().unwrap();
+    });
+}
+
+#[test]
+fn a_killed_mount_names_its_open_files_and_how_to_restore_an_emptied_one() {
+    in_own_process(|| {
+        let mut mount = mounted("interrupted");
+        shared().user_add("interrupted-peer").unwrap();
+        let prepare = r#"cd "$1"; mkdir team; kfs share team interrupted-peer
+            for file in "it's mine" team/plan log closed; do echo old >"$file"; done; kfs flush .; sleep 1.2"#;
+        shared().shell(prepare).arg(mount.path()).finish().unwrap();
+        let mut open = Vec::from_iter(["it's mine", "team/plan"].map(|name| File::create(mount.join(name)).unwrap()));
+        open.push(File::options().append(true).open(mount.join("log")).unwrap());
+        open.push(File::create(mount.join("deleted")).unwrap());
+        fs::remove_file(mount.join("deleted")).unwrap();
+        mount.signal(libc::SIGKILL);
+        mount.wait_gone().unwrap();
+        drop(open);
+        run::wait_for("the mount to come back", READY_BOUND, || fs::read(mount.join("closed")).ok()).unwrap();
+        mount.refresh_pid().unwrap();
+        let flush = || shared().shell(r#"kfs flush "$1""#).arg(mount.path()).run().unwrap().stderr;
+        let error = run::wait_for("a flush", READY_BOUND, || Some(flush()).filter(|error| error.contains("killed")));
+        let (error, status) = (error.unwrap(), status(mount.path()));
+        let log = fs::read_to_string(shared().dir().join("state/kfs/mount.log")).unwrap();
+        for text in [&error, &status, &log] {
+            let named = Vec::from_iter(text.lines().filter(|line| line.contains("was open for writing")));
+            let count = |part: &str| named.iter().filter(|line| line.contains(part)).count();
+            assert_eq!([named.len(), count("/log\""), count("kfs restore")], [3, 1, 2], "{text}");
+        }
+        for (_, command) in error.lines().filter_map(|line| line.split_once("run: ")) {
+            shared().shell(command).finish().unwrap();
+        }
+        for name in ["it's mine", "team/plan"] {
+            assert_eq!(fs::read_to_string(mount.join(name)).unwrap(), "old\n", "{name}");
+        }
+        assert_eq!(flush(), "");
+    });
+}
+
+/// A service manager restarts a foreground mount, and the directory is bare until then.
+#[test]
+fn saves_during_a_restart_are_reported_and_do_not_block_a_mount() {
+    shared().user_add("strays").unwrap();
+    let dir = shared().mountpoint().unwrap();
+    let mut command = shared().mount_command("strays", "", &dir).arg("-f").command;
+    let _service = Process::start("kfs-mount", &mut command, &shared().dir().join("strays.log")).unwrap();
+    let killed = run::wait_for("the mount", READY_BOUND, || Mount::at(&dir)).unwrap();
+    fs::write(dir.join("before"), "").unwrap();
+    killed.signal(libc::SIGKILL);
+    run::wait_for("the detach", READY_BOUND, || (!is_mounted(&dir)).then_some(())).unwrap();
+    fs::write(dir.join("result"), "42").unwrap();
+
+    let mount = shared().mount_at("strays", "", &dir).unwrap();
+    // The next mount reports what this one has found.
+    run::wait_for("the status", READY_BOUND, || status(&dir).contains("LOSS").then_some(())).unwrap();
+    mount.unmount().unwrap();
+    let _mount = shared().mount_at("strays", "", &dir).unwrap();
+    let error = failed_flush(&dir);
+    let line = error.lines().find(|line| line.contains("\"result\"")).expect(&error);
+    let (_, moved_to) = line.split_once("copy them back from ").expect(line);
+    assert_eq!(fs::read_to_string(Path::new(moved_to).join("result")).unwrap(), "42");
+}
