@@ -311,7 +311,8 @@ fn events_arrive_below_other_owners_directories_with_acls() {
 
 #[test]
 fn a_share_gives_events_to_its_owner_and_to_a_reader() {
-    let (owner, reader) = (User::with_options("evowner", "notify"), User::with_options("evreader", "notify"));
+    let (owner, reader) =
+        (User::with_options("evowner", "notify,share_links"), User::with_options("evreader", "notify"));
     owner.run("mkdir -p work/team; kfs share work/team evreader", &[]);
     let with_dirs = mount_with("evowner", &owner.state, "", "notify,share_dirs");
     let places = [(&owner.mount, "work/team/"), (&with_dirs, "work/team/"), (&reader.mount, "Shared/evowner/team/")];

@@ -78,8 +78,10 @@ fn mapped_writes_beyond_the_quota_fail_the_flush_and_fallocate_refuses_them() {
     let allocate = |len: usize| rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, len as u64);
     assert_eq!((allocate(LEN), allocate(1 << 20)), (Err(rustix::io::Errno::DQUOT), Ok(())));
     file.set_len(LEN as u64).unwrap();
-    Map::of(&path, LEN, MapFlags::SHARED).set(0, &vec![b'x'; LEN]);
     drop(file);
+    // In another process, because munmap waits for the write-back and would stall this one's broker meanwhile.
+    let fill = "import mmap, sys; f = open(sys.argv[1], 'r+b'); m = mmap.mmap(f.fileno(), 0); m[:] = b'x' * len(m)";
+    shared().shell(r#"python3 -c "$1" "$2""#).arg(fill).arg(&path).finish().unwrap();
     let error = crate::restarts::failed_flush(mount.path());
     assert!(error.contains("\"result\"") && error.contains("quota"), "{error}");
     assert!(shared().mount_status(&mount).unwrap()["losses"][0].as_str().unwrap().contains("result"));

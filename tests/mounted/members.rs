@@ -37,7 +37,11 @@ fn a_mirror_skips_hidden_shares_and_a_member_can_leave() {
 #[test]
 fn a_disabled_users_mount_stops_and_later_sends_its_unsent_data() {
     in_own_process(|| {
-        let [user, peer] = ["paused", "pausedpeer"].map(User::new);
+        // Under a quota, the writes below would need the server.
+        let [user, peer] = ["paused", "pausedpeer"].map(|name| {
+            shared().user_add_with(name, &[]).unwrap();
+            User::mounted(name, "rw")
+        });
         peer.run("mkdir team; echo old > team/note; kfs share team paused --rw", &[]);
         user.run("mkdir own; kfs share own pausedpeer --rw; cat Shared/pausedpeer/team/note", &[]);
         let drafts = ["draft", "Shared/pausedpeer/team/draft"].map(|path| File::create(user.mount.join(path)).unwrap());

@@ -34,7 +34,8 @@ impl User {
         User::mounted(name, options)
     }
 
-    fn mounted(name: &'static str, options: &str) -> User {
+    /// Mounts a user who exists already.
+    pub fn mounted(name: &'static str, options: &str) -> User {
         let state = Scratch::new("state");
         User { name, mount: mount_with(name, &state, "", options), state }
     }
@@ -169,7 +170,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
 
 #[test]
 fn refused_shares_are_explained_and_change_nothing() {
-    let owner = User::with_options("refused", SHARE_LINKS);
+    let owner = User::unprotected("refused", SHARE_LINKS);
     shared().user_add("refusedpeer").unwrap();
     shared().server_command(&["user", "quota", "refused", "--bytes", "1M"]).finish().unwrap();
     let body = r#"peer=refusedpeer; mkdir -p a/b/c other/b large; echo x > a/b/file; head -c 600K /dev/urandom > large/file
@@ -233,7 +234,7 @@ fn locks_versions_watch_sync_and_file_commands_work_in_a_share() {
 
 #[test]
 fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
-    let owner = User::new("linker");
+    let owner = User::with_options("linker", SHARE_LINKS);
     shared().user_add("linkpeer").unwrap();
     let body = r#"mkdir -p Shared public/deep/team private; cd public/deep/team
         echo x > file; chmod 4755 file; mkdir sub; ln file sub/second; setfattr -n user.a -v 1 file; setfacl -d -m u:5:r .
@@ -245,7 +246,8 @@ fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
         test "$(stat -c '%a %h' file) $(getfattr --only-values -n user.a sub/second)" = '755 2 1'
         test "$(ls -A "$1" | xargs)" = '.kfs-shared Shared private public'"#;
     owner.run(body, &[owner.mount.path()]);
-    let [public, team] = ["/public", "/public/team/sub"].map(|path| mount("linker", &owner.state, path));
+    let [public, team] =
+        ["/public", "/public/team/sub"].map(|path| mount_with("linker", &owner.state, path, SHARE_LINKS));
     let body = r#"grep x "$1/team/file"; test "$(ls "$1/.kfs-shared/linker")" = team
         fails denied ln -s .kfs-shared/linker/private "$1/link"
         kfs versions "$1/team/file"; kfs versions "$2/second"; echo y > "$2/second"; grep y public/team/file"#;

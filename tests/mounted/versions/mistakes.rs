@@ -11,7 +11,7 @@ fn set(user: &str, command: &str, flag: &str, value: &str) {
 
 #[test]
 fn a_tree_that_fills_nine_tenths_of_the_quota_is_restored_and_the_restore_undone() {
-    let (mount, scratch) = (mounted("ninety"), Scratch::new("ninety"));
+    let (mount, scratch) = (crate::mounted_unprotected("ninety"), Scratch::new("ninety"));
     let source = scratch.join("source");
     tree::make(&source, 40, 65).unwrap();
     let prepare = r#"
@@ -34,7 +34,7 @@ fn a_tree_that_fills_nine_tenths_of_the_quota_is_restored_and_the_restore_undone
 
 #[test]
 fn a_members_restore_can_be_repeated_and_undone_whatever_the_limit() {
-    let (owner, member) = (mounted("holder"), mounted("repairer"));
+    let (owner, member) = (crate::mounted_unprotected("holder"), mounted("repairer"));
     set("holder", "quota", "--bytes", "2M");
     let damage = r#"
         mkdir team; kfs share team repairer --rw >&2
