@@ -80,7 +80,8 @@ fn server_on_small_disk(size: &str, taken: u64) -> (Cluster, PathBuf) {
     let ballast = fs::File::create(disk.join("ballast")).unwrap();
     rustix::fs::fallocate(ballast, rustix::fs::FallocateFlags::empty(), 0, taken).unwrap();
     cluster.start_server().expect("the server starts");
-    cluster.user_add("hoarder").unwrap();
+    // Protected history would keep the space of deleted files.
+    cluster.user_add_unprotected("hoarder").unwrap();
     (cluster, disk)
 }
 

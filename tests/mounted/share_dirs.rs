@@ -6,8 +6,11 @@ use harness::{Cluster, Mount, sh};
 
 /// A user who has shared `work/team` with `NAME2`.
 fn owner(name: &'static str) -> User {
+    with_share(name, User::new(name))
+}
+
+fn with_share(name: &str, user: User) -> User {
     shared().user_add(&format!("{name}2")).unwrap();
-    let user = User::with_options(name, "share_dirs");
     let share = r#"mkdir -p work/team/sub; echo one > work/team/sub/plan; kfs share work/team "$1"2 --rw"#;
     user.run(share, &[name.as_ref()]);
     user
@@ -123,7 +126,7 @@ fn commands_take_local_paths_in_the_directory() {
         kfs undelete "$PWD/plan"; grep one plan; kfs ls --at now ../.. | grep team
         cd ..; kfs snapshot delete s; kfs share "$top/Shared/dircommands/team" dircommands2
         kfs unshare . dircommands2; rm -r sub; cd ..; kfs unshare --delete team; test -z "$(ls)"; mkdir team; rmdir team"#;
-    owner("dircommands").run(body, &[]);
+    with_share("dircommands", User::unprotected("dircommands", "rw")).run(body, &[]);
 }
 
 #[test]
