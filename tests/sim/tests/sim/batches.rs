@@ -44,6 +44,8 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
     for loses_log in [false, true] {
         Script::run(MACHINE_VERSION, async |script| {
             let writer = script.mount(0, |config| config.journal = None).await;
+            // The new mount's request for inode numbers must not count.
+            tokio::time::sleep(Duration::from_millis(100)).await;
             let (client, before) = (writer.fs.client(), script.end());
             let inos = JoinSet::from_iter((0..FILES).map(|number| create(client.clone(), number))).join_all().await;
             assert_eq!(script.end() - before, 1);

@@ -46,7 +46,7 @@ fn lookups_in_a_changing_directory_prefetch_ever_less() {
 /// Returns the number of requests for one read. Each round of the writer adds `growth` extents.
 fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u64 {
     const LAST: u64 = 600 * 1024;
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run_with(kfs_sim::Setup::Bare, MACHINE_VERSION, async |script| {
         let (reader, writer) = (script.mount_at(0, distance, |_| ()).await, script.mount(1, |_| ()).await);
         let (reader, writer, p) = (&reader.fs, &writer.fs, &WaitLimit::for_ever());
         if !has_history {
