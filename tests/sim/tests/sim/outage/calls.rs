@@ -317,6 +317,10 @@ impl Scenario {
             let ([before, after], result) = (&healthy[call], *result.lock().unwrap());
             let names = |lines: &[String]| lines.iter().any(|line| line.contains(&format!("\"{call}/")));
             let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == ExtraFault::KilledInCall);
+            // Once submitted, this is replayed like a write, and the next mount names the files that were open.
+            let names_open_files = laptop.fs.client().interrupted_files().len() == CALLS.len();
+            let is_reported =
+                is_reported || call == "truncate" && self.trouble == ExtraFault::KilledInCall && names_open_files;
             let is_right = match result {
                 CallResult::Success => found == *after && !names(&named),
                 CallResult::Opened => false,
@@ -365,6 +369,7 @@ async fn prepare(fs: &Fs, name: &str) -> Place {
     let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates").ino;
     fs.mkdir(USER, dir, b"dir", 0o755, p).await.expect("creates");
     let (file, opened) = fs.create(USER, dir, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
+    fs.note_access_mode(opened.handle, libc::O_WRONLY);
     fs.write(opened.handle, 0, b"old text", p).await.expect("writes");
     fs.setxattr(file.ino, b"user.x", b"old", XattrHow::Set, p).await.expect("sets");
     Place { dir, file: file.ino, handle: opened.handle }
