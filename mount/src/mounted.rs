@@ -28,7 +28,7 @@ use kfs_routing::Volumes;
 use kfs_sys::attach;
 use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
 use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
-use kfs_sys::detach::{DetachError, DetachMode, detach};
+use kfs_sys::detach::{DetachError, DetachMode, Detached, detach};
 use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::{ExtraOptions, MountOptions, Source};
 use kfs_sys::signals::{Signals, Stop};
@@ -178,6 +178,19 @@ impl Mounted {
     /// Serves until an unmount or a signal, then sends the pending changes. If `server_lost` completes first, detaches
     /// without waiting for them. `report` prints a progress message for the user.
     pub async fn run_until_stopped(
+        self,
+        signals: &mut Signals,
+        supervisor: &mut Supervisor,
+        server_lost: impl Future<Output = ()>,
+        report: impl Fn(&str),
+    ) -> MountExit {
+        let losses = self.losses.clone();
+        let exit = self.serve_and_drain(signals, supervisor, server_lost, report).await;
+        losses.hand_over();
+        exit
+    }
+
+    async fn serve_and_drain(
         mut self,
         signals: &mut Signals,
         supervisor: &mut Supervisor,
@@ -226,7 +239,6 @@ impl Mounted {
             }
             () = immediate_stop_signal(signals) => self.unsent_now().await,
         };
-        self.losses.hand_over();
         if left.is_empty() {
             self.volumes.close().await;
             return MountExit::Drained;
@@ -295,7 +307,15 @@ impl Mounted {
         }
         self.stop_events().await;
         match detach(&self.identity, DetachMode::Idle) {
-            Ok(_) => {}
+            Ok(Detached::Done) => {}
+            // A replaced mount still serves its open files.
+            Ok(Detached::WasGone) => {
+                let all = self.volumes.all();
+                if tokio::time::timeout(DETACH_TIMEOUT, join_all(all.iter().map(Fs::write_out_mappings))).await.is_err()
+                {
+                    report(&format!("unsynced writes to memory-mapped files in {dir} may be lost"));
+                }
+            }
             Err(DetachError::Busy(_)) => {
                 let identity = self.identity.clone();
                 // Inspecting a process blocks while that process waits for a page of this mount.

@@ -134,7 +134,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         Err(error) => return report_exit("kfs-mount", Err(error), 1),
     };
     if let Some(old) = &old {
-        let combined = old.options(&options).and_then(|(mut options, mut extra)| {
+        let combined = old.options(&extra.of_daemon(&options)).and_then(|(mut options, mut extra)| {
             args.options.iter().try_for_each(|text| extra.add(&mut options, text, false))?;
             // The command must fail, not wait, while the new mount cannot log in.
             options.background = false;

@@ -54,8 +54,10 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
 
 /// Flushes the earlier mounts of this directory that still serve open files. Returns whether there were any.
 fn flush_replaced(mount: &Hello, deadline: Instant) -> Result<bool> {
-    let mut all = control::connect_replaced(mount);
-    for earlier in &mut all {
+    let pids = Vec::from_iter(control::connect_replaced(mount).iter().map(|earlier| earlier.hello().pid));
+    // A mount closes idle connections, so each flush gets a new one.
+    let connect = |pid: &u32| control::connect_replaced(mount).into_iter().find(|it| it.hello().pid == *pid);
+    for mut earlier in pids.iter().filter_map(connect) {
         match earlier.flush(deadline.saturating_duration_since(Instant::now())) {
             Ok(Ok(())) => {}
             // Its last file was closed meanwhile.
@@ -63,7 +65,7 @@ fn flush_replaced(mount: &Hello, deadline: Instant) -> Result<bool> {
             failed => failed?.map_err(|why| anyhow!("in the earlier mount (pid {}): {why}", earlier.hello().pid))?,
         }
     }
-    Ok(!all.is_empty())
+    Ok(!pids.is_empty())
 }
 
 /// Waits for earlier mounts of this directory to exit, because each keeps its journal until it has sent it or given up.

@@ -28,6 +28,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_DEPTH: usize = 256;
 /// The most names in one message.
 const MAX_NAMES: usize = 5;
+/// A file that shrank longer ago, such as a rotated log, is meant to be shorter.
+const MAX_SAVE_SECS: i64 = 24 * 3600;
 const NOTE: &str = "losses";
 
 pub struct LossFinder {
@@ -192,12 +194,18 @@ async fn path_in_namespace(client: &Client, mut ino: Ino) -> Result<Option<PathB
     Ok(Some(names.iter().rev().map(|name| OsStr::from_bytes(name.as_bytes())).collect()))
 }
 
-/// The version before the file last shrank, if that is larger than `size`. Later versions are parts of the failed save.
+/// The version before the file last shrank, if that is larger than `size` and the save may have been cut short. Later
+/// versions are parts of that save.
 async fn last_whole_version(client: &Client, path: &Path, size: u64) -> Option<Mark> {
     let tree = Tree::live(Session::Direct(client.clone()), client.root());
     let all = versions::of_path(&tree, Path::new("/").join(path).as_os_str()).await.ok()?;
-    let mut later_size = size;
-    let before =
-        all.iter().rev().find(|version| version.attr.size > std::mem::replace(&mut later_size, version.attr.size))?;
-    (before.attr.size > size).then_some(before.last)
+    let (mut later_size, mut shrunk_at) = (size, client.now());
+    for version in all.iter().rev() {
+        if version.attr.size > later_size {
+            let is_recent = client.now().secs - shrunk_at.secs < MAX_SAVE_SECS;
+            return (version.attr.size > size && (size == 0 || is_recent)).then_some(version.last);
+        }
+        (later_size, shrunk_at) = (version.attr.size, version.first.time);
+    }
+    None
 }

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+const LOGINS: [&str; 2] = ["password_file", "credential"];
+
 #[derive(Clone)]
 pub struct OldMount {
     pub identity: MountIdentity,
@@ -37,19 +39,17 @@ impl OldMount {
         Ok(Some(OldMount { identity: MountIdentity::of(&entry)?, entry, options: hello.options }))
     }
 
-    /// The old mount's options, without its login if `given` names one.
-    pub fn options(&self, given: &MountOptions) -> Result<(MountOptions, ExtraOptions)> {
+    /// The old mount's options, without those that the user has `given`. A given login replaces the old one.
+    pub fn options(&self, given: &BTreeMap<String, String>) -> Result<(MountOptions, ExtraOptions)> {
         let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
         options.take_flags(&self.entry);
-        let has_login = given.password_file.is_some() || given.credential.is_some();
+        let has_login = LOGINS.iter().any(|name| given.contains_key(*name));
         for (name, value) in &self.options {
-            let option = match (name.as_str(), value.parse::<u32>()) {
-                ("password_file" | "credential", _) if has_login => continue,
-                ("umask", Ok(mask)) => format!("umask={mask:o}"),
-                _ if value.is_empty() => name.clone(),
-                _ => format!("{name}={value}"),
-            };
-            extra.add(&mut options, option.as_ref(), false).context("cannot keep the options of the running mount")?;
+            if !(given.contains_key(name) || has_login && LOGINS.contains(&name.as_str())) {
+                let added = typed(name, value).and_then(|option| extra.add(&mut options, option.as_ref(), false).ok());
+                added
+                    .with_context(|| format!("cannot keep the running mount's {name}; repeat it with -o {name}=..."))?;
+            }
         }
         Ok((options.by_mount8(), extra))
     }
@@ -70,5 +70,49 @@ impl OldMount {
             limit.as_secs()
         );
         Ok(())
+    }
+}
+
+/// An option as a user types it. Mounts of every release report their values in a form that is meant for display.
+fn typed(name: &str, value: &str) -> Option<String> {
+    let scaled = |units: &[(&str, u64)]| {
+        units.iter().find_map(|(unit, factor)| Some(value.strip_suffix(unit)?.parse::<f64>().ok()? * *factor as f64))
+    };
+    Some(match name {
+        _ if value.is_empty() => name.to_owned(),
+        _ if value.contains('\\') => return None,
+        "umask" => format!("umask={:o}", value.parse::<u32>().ok()?),
+        "timeout" | "umount_timeout" => format!("{name}={:.0}ms", scaled(&[("ms", 1), ("s", 1000)])?),
+        "bwlimit" => {
+            let units = [(" KiB/s", 1 << 10), (" MiB/s", 1 << 20), (" GiB/s", 1 << 30), (" TiB/s", 1 << 40)];
+            format!("bwlimit={:.0}", scaled(&units)?)
+        }
+        _ => format!("{name}={value}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reported<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
+        let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
+        texts.for_each(|text| extra.add(&mut options, text.as_ref(), false).unwrap());
+        extra.of_daemon(&options)
+    }
+
+    #[test]
+    fn reported_options_can_be_given_again() {
+        let old = reported(
+            [
+                "uid=5,gid=6,umask=027,noatime,sync,dirsync,allow_other,timeout=1500ms,hard,umount_timeout=2m,cache=8M",
+                r#"cache_dir="/a,b c",cache_dir_size=1G,journal=16M,credential=/é,config=/c,share_dirs,notify"#,
+                "offline_reads,compat32,idmap=user,metrics=9100,prefix=p,bwlimit=1536K",
+            ]
+            .into_iter(),
+        );
+        let again = Vec::from_iter(old.iter().map(|(name, value)| typed(name, value).unwrap()));
+        assert_eq!(reported(again.iter().map(String::as_str)), old);
+        assert_eq!(typed("config", r#""/a\nb""#), None);
     }
 }

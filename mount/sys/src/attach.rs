@@ -144,7 +144,8 @@ pub fn attach_over(
     let (fd, exposed) = match swapped {
         Some(fd) => (fd, None),
         None => {
-            if earlier.is_some() {
+            if let Some(earlier) = &earlier {
+                refuse_unproven_options(old.map(|_| earlier), options, labels)?;
                 exposed::begin_restart(&dir);
                 detach_earlier(&dir, old)?;
             }
@@ -183,6 +184,21 @@ pub(super) fn is_root() -> bool {
 
 fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
     if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
+}
+
+/// A running mount that has been detached cannot come back, so its successor must not use options that may be rejected.
+fn refuse_unproven_options(
+    running: Option<&MountEntry>,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<(), AttachError> {
+    let Some(running) = running else { return Ok(()) };
+    let adds_others = options.allow_other && !running.super_options.split(',').any(|it| it == "allow_other");
+    let unproven = labels.iter().map(|(name, _)| name).next().or((adds_others && !is_root()).then_some("allow_other"));
+    unproven.map_or(Ok(()), |name| {
+        let why = format!("the running mount stays, because --replace cannot set {name} here; unmount it first");
+        Err(AttachError::Other { dir: running.mountpoint.clone(), why: io::Error::other(why) })
+    })
 }
 
 /// Detaches `old` and the dead kfs mounts on `dir`.

@@ -42,9 +42,13 @@ impl Exposed {
         saved.map(|entry| entry.file_name()).collect()
     }
 
-    /// Moves an entry into `to`, which is created for this user alone. Never replaces a file there.
+    /// Moves an entry into `to`, which is created for this user alone. Never replaces a file there. Another user's
+    /// entry stays, because its owner could not reach it there.
     pub fn move_out(&self, name: &OsStr, to: &Path) -> io::Result<()> {
         use rustix::fs::{CWD, RenameFlags, renameat_with};
+        if self.path().join(name).symlink_metadata()?.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         fs::DirBuilder::new().recursive(true).mode(0o700).create(to)?;
         Ok(renameat_with(&self.dir, name, CWD, to.join(name), RenameFlags::NOREPLACE)?)
     }

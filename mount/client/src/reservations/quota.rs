@@ -16,6 +16,8 @@ use tokio::sync::oneshot;
 
 /// A reservation that is unused for this long is returned.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
+/// Bounds the quota that a suspended machine keeps from the others. The write buffer takes no more than this.
+const MAX_HELD_BYTES: u64 = 64 << 20;
 
 pub struct Quota {
     session: Arc<Session>,
@@ -30,9 +32,18 @@ pub struct QuotaHold {
     sum: Arc<AtomicU64>,
 }
 
+impl QuotaHold {
+    /// Ends the hold of bytes that have been written.
+    pub fn release(&mut self, bytes: u64) {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        self.sum.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
 impl Drop for QuotaHold {
     fn drop(&mut self) {
-        self.sum.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.release(self.bytes);
     }
 }
 
@@ -86,7 +97,7 @@ impl Quota {
     }
 
     fn held(&self, of: Resource) -> u64 {
-        if of == Resource::Bytes { self.held_bytes.load(Ordering::Relaxed) } else { 0 }
+        if of == Resource::Bytes { self.held_bytes.load(Ordering::Relaxed).min(MAX_HELD_BYTES) } else { 0 }
     }
 
     /// Whether `amount` is reserved and unused, beside what is held.

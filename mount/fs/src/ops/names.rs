@@ -124,7 +124,20 @@ impl Fs {
         target: Option<&[u8]>,
         timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
-        let name = Name::new(name)?;
+        let old = self.just_removed(dir, name);
+        let created = self.create_named(who, (dir, Name::new(name)?), node, target, old.is_some(), timeout).await;
+        created.inspect_err(|error| self.create_failed(old, error))
+    }
+
+    async fn create_named(
+        &self,
+        who: Caller,
+        (dir, name): (Ino, Name),
+        node: NewNode,
+        target: Option<&[u8]>,
+        replaces: bool,
+        timeout: &WaitLimit,
+    ) -> Result<Attr, FsError> {
         let (uid, gid) = self.new_owner(who);
         let volume = self.volume(dir);
         let new = NewInode {
@@ -138,7 +151,7 @@ impl Fs {
             ino: None,
             reserved: false,
         };
-        volume.meta().before_create(dir, self.just_removed(dir, name.as_bytes()).is_some(), timeout).await?;
+        volume.meta().before_create(dir, replaces, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
         let (mut reservation, mut has_requested) = (InodeReservation::NotRequested, false);
@@ -244,7 +257,9 @@ impl Fs {
             let attr = done?;
             return Ok(self.stat(&attr));
         }
-        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, timeout).await?;
+        let old = self.just_removed(dir, name.as_bytes());
+        let linked = volume.meta().link_remotely(ino, dir, &name, false, timeout).await;
+        let (attr, _changing) = linked.inspect_err(|error| self.create_failed(old, error))?;
         Ok(self.stat(&attr))
     }
 

@@ -151,8 +151,8 @@ impl Fs {
     }
 
     /// Records a save that an outage has stopped between the removal and the create.
-    pub(super) fn create_failed(&self, old: OldFile, error: &FsError) {
-        if old.bytes > 0 && is_outage(error) {
+    pub(super) fn create_failed(&self, old: Option<OldFile>, error: &FsError) {
+        if let Some(old) = old.filter(|old| old.bytes > 0 && self.is_outage(error)) {
             let what = "was removed for a save that an outage then stopped; see `kfs versions`";
             self.root_volume().context().note_file_loss(old.ino, what);
         }
@@ -160,9 +160,18 @@ impl Fs {
 
     /// Records a save that an outage has stopped after the old content was gone.
     pub(super) fn write_failed(&self, handle: &FileHandle, error: &FsError) {
-        if is_outage(error) && handle.file().is_being_saved() {
+        if self.is_outage(error) && handle.file().is_being_saved() {
             let what = "is incomplete, because an outage stopped its save; see `kfs versions`";
             self.root_volume().context().note_file_loss(handle.ino(), what);
+        }
+    }
+
+    fn is_outage(&self, error: &FsError) -> bool {
+        match error {
+            FsError::BufferFull { .. } | FsError::Call(CallError::TimedOut { .. }) => true,
+            // With `hard`, only a signal ends the wait.
+            FsError::Call(CallError::Interrupted) => self.client().is_stalled(),
+            _ => false,
         }
     }
 
@@ -174,8 +183,4 @@ impl Fs {
     fn recent(&self) -> MutexGuard<'_, Recent> {
         self.inner.saves.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-fn is_outage(error: &FsError) -> bool {
-    matches!(error, FsError::BufferFull { .. } | FsError::Call(CallError::TimedOut { .. }))
 }

@@ -58,7 +58,7 @@ fn an_outage_at_any_step_of_a_save_leaves_the_old_or_the_new_content() {
     side_by_side(scenarios.len() as u64, |number| {
         let (setup, stops_server, is_delegated) = scenarios[number as usize];
         let scenario = Scenario { setup, stops_server, is_delegated };
-        Script::run_with(setup, MACHINE_VERSION, async |script| {
+        Script::run_with(scenario.setup, MACHINE_VERSION, async |script| {
             let mounts = [script.mount_at(0, ROUND_TRIP, |_| ()).await, script.mount(1, |_| ()).await];
             for (name, steps) in SAVES {
                 for cut in (0..steps.len()).flat_map(|step| [(step, Duration::ZERO), (step, ROUND_TRIP * 3 / 4)]) {
