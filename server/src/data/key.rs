@@ -58,7 +58,8 @@ pub(crate) fn adopt(dir: &Path, key_file: Option<&Path>, from: &Identity) -> any
     };
     ensure!(
         new.generation() >= generation.max(1),
-        "it is not newer than this server's; copy the keys from the server on which `kfs-server rekey` ran"
+        "it is not newer than this server's; copy the keys from the server on which `kfs-server rekey` ran. If that \
+         one was restored from a backup, give this server a new directory with `kfs-server init --join`"
     );
     let data = DataDir { path: dir.to_owned(), identity: from.clone(), _lock: lock(dir)? };
     let staged = StagedKey::write(dir, key_file, new)?;

@@ -22,7 +22,9 @@ pub struct Origin<'a> {
 
 impl<'a> Keyring<'a> {
     pub fn new(home: &'a Client, shares: &'a [ShareInfo]) -> Keyring<'a> {
-        Keyring { home, shares: shares.iter().map(|share| (share, OnceCell::new())).collect() }
+        // An unfinished share has no conflicts. It may be created again, so its key must not be pinned.
+        let finished = shares.iter().filter(|share| share.is_committed);
+        Keyring { home, shares: finished.map(|share| (share, OnceCell::new())).collect() }
     }
 
     /// Reads a conflict file and finds its namespace. Returns `None` if no key fits.
