@@ -1,4 +1,4 @@
-//! What happens to open files and saves when a mount is replaced or killed.
+//! Open files and saves, when a mount is replaced or killed.
 
 use crate::{in_own_process, mounted, shared};
 use harness::cluster::{READY_BOUND, is_mounted, is_root};

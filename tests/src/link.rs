@@ -27,7 +27,7 @@ const MAX_QUEUE_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH_SEGMENTS: usize = 44;
 const CONNECTION_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What a link does to packets, in each direction. The default does nothing.
+/// A link's effect on packets, in each direction. The default does nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conditions {
     pub round_trip: Duration,

@@ -80,7 +80,7 @@ pub struct Options<'a> {
     pub index: Option<&'a delta::Index>,
 }
 
-/// What a transfer has done to one path at its target.
+/// A transfer's effect on one path at its target.
 pub struct Change<'a> {
     pub action: Action,
     pub path: &'a Path,

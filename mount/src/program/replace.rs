@@ -63,7 +63,7 @@ impl OldMount {
         let mut connection = control::connect_to(&self.entry)?;
         let (limit, start) = (Duration::from_millis(connection.hello().umount_timeout_ms), Instant::now());
         let left = connection.drain(limit, |_| ())?;
-        // What remains of a finished drain was written after it began.
+        // Changes that remain after a finished drain were written after it began.
         ensure!(
             left == Pending::default() || start.elapsed() < limit,
             "the running mount stays, because it has not sent {left} within {} s; see `kfs status` and try again",

@@ -19,7 +19,7 @@ use std::sync::Mutex;
 const PASSWORD: &[u8] = b"unstretched test password";
 const SHARE: NamespaceId = NamespaceId::FIRST_SHARE;
 
-/// What the server claims, and what it has received.
+/// The server's claims, and the requests that it has received.
 #[derive(Default)]
 struct Lies {
     /// Replaces the home in each reply about a user.

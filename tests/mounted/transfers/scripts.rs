@@ -1,4 +1,4 @@
-//! What scripts rely on; `scripts.sh` has the steps.
+//! The behaviour that scripts rely on; `scripts.sh` has the steps.
 
 use super::follow;
 

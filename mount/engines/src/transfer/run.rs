@@ -1,4 +1,4 @@
-//! What one `put`, `get` or `cp` shares between its steps, and the listing of remote sources.
+//! The state that the steps of one `put`, `get` or `cp` share, and the listing of remote sources.
 
 use super::mirror::Mirror;
 use super::own_files::{self, Exclusions};

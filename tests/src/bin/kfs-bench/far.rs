@@ -43,7 +43,7 @@ impl LinkArgs {
     }
 }
 
-/// What some work on a client has cost.
+/// The cost of some work on a client.
 #[derive(Clone, Copy)]
 pub struct Sample {
     pub seconds: f64,

@@ -17,7 +17,7 @@ use std::process::Command;
 pub trait Client: Send {
     fn name(&self, task: Task) -> &'static str;
 
-    /// Unmounts, and mounts anew if the task has a script.
+    /// Unmounts, and mounts again if the task has a script.
     fn prepare(&mut self, task: Task) -> Result<()>;
 
     /// Returns `None` if this tool has no such task.
