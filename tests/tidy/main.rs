@@ -262,6 +262,25 @@ fn engines_use_only_their_listed_dependencies() {
     assert_imports("mount/engines/src/", &ENGINES);
 }
 
+/// The modules of `mount/sync`. Each may use those before it.
+const SYNC_LAYERS: [&str; 12] =
+    ["model", "events", "local", "state", "remote", "plan", "privacy", "scan", "safety", "apply", "status", "syncer"];
+
+#[test]
+fn sync_uses_only_lower_layers() {
+    let mut found = Vec::new();
+    for source in Source::all_in("mount/sync/src/") {
+        let Some(layer) = SYNC_LAYERS.iter().position(|name| *name == source.module) else {
+            panic!("{} belongs to no layer; add it to SYNC_LAYERS", source.path);
+        };
+        // Only the top layer may use the crate's root, which re-exports from all layers.
+        let is_allowed = |name: &str| SYNC_LAYERS[..layer].contains(&name) || layer + 1 == SYNC_LAYERS.len();
+        let forbidden = source.imports().into_iter().filter(|name| !is_allowed(name) && name != "simulation");
+        found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
+    }
+    assert_none("uses a higher layer", found);
+}
+
 #[test]
 fn the_library_does_not_use_the_programs() {
     assert_imports("mount/src/", &[("library", &["fuse"]), ("location", &[])]);

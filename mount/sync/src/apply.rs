@@ -2,22 +2,22 @@
 
 mod attributes;
 mod content;
+pub mod journal;
+pub mod ledger;
+pub mod transfers;
 mod unclosed;
 mod unsent;
 
-use super::conflict;
-use super::disk::{self, Disk, Staged};
-use super::journal::Journal;
-use super::namespaces::Namespaces;
-use super::node::{Base, Content, FileId, Item, Items, Node, Side, Sides, Stamp};
-use super::path::RelPath;
-use super::plan::{Action, Step};
-use super::retry::Busy;
-use super::state::{Snapshot, Update};
-use super::transfers::Transfers;
+use crate::local::disk::{self, Staged};
+use crate::local::{Disk, conflict};
+use crate::model::{Base, Busy, Content, FileId, Item, Items, Node, RelPath, Side, Sides, Stamp};
+use crate::plan::{Action, Step};
+use crate::remote::Namespaces;
+use crate::state::{Snapshot, Update};
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
+use journal::Journal;
 use kfs_engines::history::guesses::Guess;
 use kfs_engines::remote::files_in_flight;
 use kfs_engines::transfer::upload::Overwrite;
@@ -25,6 +25,7 @@ use proto::message::{Delete, FileKind, Op, Upload, View};
 use proto::{Ino, Name};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use transfers::Transfers;
 
 pub struct Executor<'a> {
     pub disk: &'a Disk,

@@ -1,11 +1,18 @@
 //! Collects the paths that inotify and the change feed name. Events only say where to scan.
 
-use super::freshness::{DirRename, FeedEvents};
-use super::path::{RelPath, Scope};
-use super::policy::is_reserved;
-use super::status::flush::Waiters;
-use super::watcher::departures::Departures;
+pub mod departures;
+pub mod freshness;
+pub mod retry;
+mod waiters;
+pub mod watcher;
+
+pub use waiters::{Verdict, Waiters};
+
+use crate::model::policy::is_reserved;
+use crate::model::{RelPath, Scope};
 use bytes::Bytes;
+use departures::Departures;
+use freshness::{DirRename, FeedEvents};
 use kfs_client::{CallError, Client, ExtensionError};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
 use proto::NamespaceId;

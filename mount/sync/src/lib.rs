@@ -11,6 +11,11 @@
 //! * Nodes are tracked by identity: a scan grows until it has both paths of every move, and a local node counts as
 //!   deleted only when it is nowhere in the folder.
 //!
+//! # Layers
+//!
+//! Each module uses only those before it: `model`, `events`, `local`, `state`, `remote`, `plan`, `privacy`, `scan`,
+//! `safety`, `apply`, `status`, `syncer`. `tests/tidy` checks that.
+//!
 //! # Read first
 //!
 //! 1. `syncer.rs`: runs the rounds.
@@ -18,54 +23,27 @@
 //! 3. `apply.rs`: executes them.
 
 mod apply;
-mod checksum;
-mod choices;
-mod conflict;
-mod counterpart;
-mod deletions;
-mod dependencies;
-mod differences;
-mod disk;
 mod events;
-mod exposed;
-mod folder;
-mod freshness;
-mod guard;
-mod host;
-mod journal;
-mod ledger;
-mod merge;
-mod modes;
-mod moves;
-mod namespaces;
-mod node;
-mod overlap;
-mod path;
-mod pauses;
+mod local;
+mod model;
 mod plan;
-mod policy;
-mod retry;
-mod rules;
+mod privacy;
+mod remote;
+mod safety;
 mod scan;
 #[cfg(test)]
 mod simulation;
-mod sketch;
-mod start;
 mod state;
 pub mod status;
-mod survey;
 mod syncer;
-mod transfers;
-mod trash;
-mod watcher;
 
-pub use choices::{Direction, Selection};
-pub use counterpart::Counterpart;
-pub use deletions::Decision;
 pub use events::Request;
-pub use folder::{Folder, Pairing, is_in_mount};
-pub use path::STATE_DIR;
-pub use start::prepare;
+pub use local::disk::is_in_mount;
+pub use model::{Decision, Direction, STATE_DIR, Selection};
+pub use state::Pairing;
+pub use status::counterpart::Counterpart;
+pub use syncer::folder::Folder;
+pub use syncer::start::prepare;
 
 use anyhow::{Result, ensure};
 use kfs_client::ConnectError;
@@ -89,11 +67,6 @@ pub struct Options {
     pub own_files: Box<dyn Fn() -> OwnFiles>,
     pub config_files: Vec<PathBuf>,
 }
-
-/// An error that retrying cannot fix.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Fatal(String);
 
 /// Ends a syncer. The next one continues in the share, or at the new path.
 #[derive(Debug, thiserror::Error)]

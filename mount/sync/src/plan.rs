@@ -8,8 +8,7 @@ pub mod renames;
 #[cfg(test)]
 mod tests;
 
-use super::node::{Base, Item, Items, Node, Side, Sides, Skip, Stamp};
-use super::path::RelPath;
+use crate::model::{Base, Item, Items, Node, RelPath, Side, Sides, Skip, Stamp};
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 

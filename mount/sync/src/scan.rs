@@ -3,28 +3,28 @@
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
 pub mod joins;
+pub mod moves;
 pub mod relocated;
 mod remote;
+pub mod survey;
 
-use super::choices::Direction;
-use super::conflict::is_conflict_copy;
-use super::disk::{Disk, hash_blocks, is_mountpoint, is_open_for_writing, stat};
-use super::folder::Pairing;
-use super::freshness::Freshness;
-use super::modes;
-use super::namespaces::{Entrance, Namespaces};
-use super::node::{FileId, Item, Items, Node, Side, Skip, Stamp};
-use super::path::{IGNORE_FILE, RelPath, Scope};
-use super::plan::renames;
-use super::policy::{is_reserved, own_file_reason, withheld_reason};
-use super::retry::Busy;
-use super::rules::memory::{Layer, Visit};
-use super::rules::sources::{self, Links, Sources};
-use super::rules::withheld::{Cause, Withheld};
-use super::rules::{RuleFile, Rules};
-use super::sketch::Sketch;
-use super::state::{Snapshot, Update};
-use super::watcher::LocalWatcher;
+use crate::events::freshness::Freshness;
+use crate::events::watcher::LocalWatcher;
+use crate::local::conflict::is_conflict_copy;
+use crate::local::disk::{hash_blocks, is_open_for_writing};
+use crate::local::rules::{RuleFile, Rules};
+use crate::local::{Disk, is_mountpoint, modes, stat};
+use crate::model::policy::{SPECIAL_FILE, is_reserved};
+use crate::model::{
+    Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, RelPath, Scope, Side, Sketch, Skip, Stamp,
+};
+use crate::plan::renames;
+use crate::privacy::memory::{Layer, Visit};
+use crate::privacy::secrets::own_file_reason;
+use crate::privacy::sources::{self, Links, Sources};
+use crate::privacy::withheld::{Cause, Withheld, withheld_reason};
+use crate::remote::{Entrance, Namespaces};
+use crate::state::{Pairing, Snapshot, Update};
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -39,8 +39,6 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
-/// Why sockets, pipes and devices are skipped.
-pub const SPECIAL_FILE: &str = "it is not a file, directory or symlink";
 /// The hashes of such a file take 32 MiB.
 const MAX_FILE_BYTES: u64 = 1 << 40;
 /// The directories that one request names: enough to fill its reply, but few enough to keep several requests busy.

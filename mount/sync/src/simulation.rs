@@ -29,7 +29,7 @@ mod world;
 
 pub use kernel::current_host;
 
-use super::host::Fault;
+use crate::model::host::Fault;
 use checker::Rule;
 use proto::message::Role;
 use script::{Choice, Script, Setup};

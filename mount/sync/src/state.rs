@@ -1,15 +1,16 @@
 //! Stores the base in redb, keyed so that a directory's entries are adjacent.
 
+mod identity;
 mod ids;
 mod index;
+mod pairing;
 mod stored;
 
+pub use identity::{Identity, Merge};
+pub use pairing::Pairing;
 pub use stored::Stored;
 
-use super::merge::{Identity, Merge};
-use super::node::{Base, Hash, Node, Pause, Side};
-use super::path::RelPath;
-use super::sketch::Sketch;
+use crate::model::{Base, Hash, Node, Pause, RelPath, Side, Sketch};
 use anyhow::{Context, Result, anyhow};
 use ids::IDS;
 use index::INDEX;
@@ -55,6 +56,14 @@ pub struct Meta {
     /// Counts the changes of the base. Earlier versions drop it.
     #[serde(default)]
     pub commits: u64,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Checkpoints {
+    /// The last time at which no synced file was missing, as shown by a full scan.
+    pub complete_nanos: i64,
+    /// Every save of a synced file before this time is on the server.
+    pub uploaded_nanos: i64,
 }
 
 /// The keys of values that other components store.

@@ -1,18 +1,19 @@
 //! `kfs status` for a synced folder. A running sync answers on a socket in `.kfs`, which works on a full disk too.
 
 pub mod commands;
+pub(super) mod counterpart;
 pub mod flush;
 pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
 pub mod relay;
 
-use super::choices::{Direction, NOTHING_TO_REVERT};
-use super::events::{Events, Request};
-use super::folder::{Pairing, is_in_mount};
-use super::guard::held_message;
-use super::path::{RelPath, STATE_DIR};
-use super::rules::lookout::Lookout;
+use crate::events::{Events, Request};
+use crate::local::disk::is_in_mount;
+use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, with_path};
+use crate::privacy::lookout::Lookout;
+use crate::safety::guard::held_message;
+use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
 use commands::Commands;
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
@@ -20,7 +21,7 @@ use kfs_client::Client;
 use kfs_client::speed::Speed;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
-use kfs_sys::text::{quoted, shown};
+use kfs_sys::text::shown;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,7 +34,6 @@ use std::time::Duration;
 
 /// Stays after sync exits: other commands trust a pairing only beside it.
 pub const SOCKET_FILE: &str = "control";
-const SAVED_FILE: &str = "status.json";
 const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MAX_LISTED: usize = 100;
 /// Asks a running sync for its report, which is also the reply to each [`Request`].
@@ -192,25 +192,11 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
 
 /// Whether a sync has run and ended in this folder.
 pub(super) fn is_saved(dir: &Path) -> bool {
-    dir.join(STATE_DIR).join(SAVED_FILE).exists()
-}
-
-/// The flags that pair the folder as it was at the end of its last sync.
-pub(super) fn last_flags(dir: &Path) -> Option<String> {
-    let Report { remote, only, direction, .. } = saved(dir);
-    let direction = match direction {
-        Direction::TwoWay => "",
-        Direction::SendOnly => " --send-only",
-        Direction::ReceiveOnly => " --receive-only",
-    };
-    let only = String::from_iter(only.iter().map(|path| format!(" --only={}", quoted(path))));
-    let flags = format!("--init {}{only}{direction}", quoted(&remote));
-    // The report has escaped paths, which would name other files.
-    (!remote.is_empty() && !flags.contains('\\')).then_some(flags)
+    dir.join(STATE_DIR).join(STATUS_FILE).exists()
 }
 
 fn saved(dir: &Path) -> Report {
-    let file = dir.join(STATE_DIR).join(SAVED_FILE);
+    let file = dir.join(STATE_DIR).join(STATUS_FILE);
     match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Report>(&bytes)?)) {
         Ok(report) => report,
         Err(error) if error.kind() == ErrorKind::NotFound => Report::default(),
@@ -272,7 +258,8 @@ impl Monitor {
 
     /// Leaves the report for when no sync runs. Without it, the status only says so.
     pub fn save(&self, dir: &Path) {
-        let _ = fs::write(dir.join(STATE_DIR).join(SAVED_FILE), serde_json::to_vec(&self.report()).unwrap_or_default());
+        let _ =
+            fs::write(dir.join(STATE_DIR).join(STATUS_FILE), serde_json::to_vec(&self.report()).unwrap_or_default());
     }
 
     pub(super) fn report(&self) -> Report {
@@ -300,12 +287,6 @@ impl Monitor {
     fn live(&self) -> MutexGuard<'_, Live> {
         self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Fills in the path of the commands that a reason advises.
-pub(crate) fn with_path(reason: &str, path: &RelPath) -> String {
-    let separator = if path.bytes().starts_with(b"-") { '=' } else { ' ' };
-    reason.replace("--hold PATH", &format!("--hold{separator}{}", kfs_sys::text::quoted(path.as_path())))
 }
 
 impl List {

@@ -2,35 +2,34 @@
 
 mod commands;
 mod execute;
+pub mod folder;
+mod overlap;
+pub mod start;
 
-use super::choices::{Direction, Selection};
-use super::deletions::{Decision, Deletions, doubts};
-use super::dependencies::Dependencies;
-use super::differences::Differences;
-use super::disk::Disk;
-use super::events::{Queue, Request};
-use super::exposed::Exposed;
-use super::folder::Pairing;
-use super::guard::held_message;
-use super::ledger::{Ledger, RolledBack};
-use super::merge::Merge;
-use super::moves::unfinished::Unfinished;
-use super::namespaces::Namespaces;
-use super::node::Items;
-use super::path::{RelPath, Scope};
-use super::plan::{Action, Plan, plan};
-use super::retry::Retries;
-use super::rules::filling::Filling;
-use super::rules::secrets::Reloader;
-use super::scan::relocated;
-use super::state::{State, Update};
-use super::status::flush::{self, Waiters};
-use super::status::growing::Growing;
-use super::status::{List, Monitor, Phase};
-use super::survey::{Findings, Survey};
-use super::transfers::Transfers;
-use super::watcher::LocalWatcher;
-use super::{Fatal, Options, RootShared};
+use crate::apply::ledger::{Ledger, RolledBack};
+use crate::apply::transfers::Transfers;
+use crate::events::retry::Retries;
+use crate::events::watcher::LocalWatcher;
+use crate::events::{Queue, Request, Waiters};
+use crate::local::Disk;
+use crate::model::policy::omits_content;
+use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection};
+use crate::plan::{Action, Plan, plan};
+use crate::privacy::exposed::Exposed;
+use crate::privacy::secrets::Reloader;
+use crate::remote::Namespaces;
+use crate::safety::deletions::{Deletions, doubts};
+use crate::safety::dependencies::Dependencies;
+use crate::safety::differences::Differences;
+use crate::safety::filling::Filling;
+use crate::safety::guard::held_message;
+use crate::scan::moves::unfinished::{self, Unfinished};
+use crate::scan::relocated;
+use crate::scan::survey::{Findings, Survey};
+use crate::state::{Merge, Pairing, State, Update};
+use crate::status::growing::Growing;
+use crate::status::{List, MAX_LISTED, Monitor, Phase, flush};
+use crate::{Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_client::{CallError, ExtensionError};
 use kfs_engines::remote::Remote;
@@ -91,7 +90,9 @@ impl<'a> Syncer<'a> {
             survey: Survey::load(
                 &mut state,
                 &disk,
-                &monitor,
+                &monitor.events,
+                &monitor.lookout,
+                &monitor.reporter,
                 events.map(|events| LocalWatcher::new(&disk.root, events)),
             )?,
             disk,
@@ -372,12 +373,14 @@ impl<'a> Syncer<'a> {
         if scope.is_everything() {
             self.check_remote_root().await?;
         }
-        self.reloader.refresh(self.args, &mut self.disk, scope.is_everything());
+        self.reloader.refresh(&self.args.config_files, &self.args.own_files, &mut self.disk, scope.is_everything());
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
         let Findings { mut items, moves, mut corrections } =
             self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
         corrections.extend(relocated::adopt(&mut items, disk, remote).await?);
-        self.exposed.check(scope, &items, &disk.own_files, &remote.top.tree, &pairing.remote, &self.monitor).await;
+        self.exposed
+            .check(scope, &items, &disk.own_files, &remote.top.tree, &pairing.remote, &*self.monitor.reporter)
+            .await;
         self.differences.mark_reverts(&mut items);
         corrections.extend(Unfinished::protect(&mut items, &moves));
         let plan = match self.merge {
@@ -436,7 +439,14 @@ impl<'a> Syncer<'a> {
             }
         }
         let Syncer { disk, pairing, survey, monitor, deletions, .. } = self;
-        let context = doubts::Context { disk, pairing, base: &base, watcher: survey.watcher(), monitor };
+        let context = doubts::Context {
+            disk,
+            pairing,
+            base: &base,
+            watcher: survey.watcher(),
+            events: &monitor.events,
+            reporter: &*monitor.reporter,
+        };
         deletions.doubts.filter(scope, items, plan, &context)
     }
 
@@ -458,7 +468,18 @@ impl<'a> Syncer<'a> {
             report.differences = List::of(self.differences.paths());
             report.read_only = self.remote.all().any(|namespace| namespace.is_read_only);
             report.errors = List::with_reasons(self.retries.reported());
-            self.survey.describe(report, self.deletions.doubts.questions(&self.retries).into_iter());
+            report.exposed = List::with_reasons(self.exposed.advice());
+            let survey = &self.survey;
+            report.polled_at =
+                survey.warning().map(|_| humantime::format_rfc3339_seconds(survey.scanned_at()).to_string());
+            report.conflicts = List::of(survey.conflicts.iter());
+            report.ignored = List::of(survey.ignored.iter());
+            let stuck = survey.unfinished.stuck().map(|path| (path, unfinished::REASON));
+            let stuck = stuck.chain(self.deletions.doubts.questions(&self.retries));
+            let unlisted = survey.skipped.values().skip(MAX_LISTED);
+            report.unlisted_harmless = unlisted.filter(|reason| !omits_content(reason)).count();
+            report.skipped =
+                List::with_reasons(survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck));
             news
         });
         news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));

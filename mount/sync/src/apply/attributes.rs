@@ -1,9 +1,8 @@
 //! Copies and merges modes and modification times.
 
 use super::Executor;
-use crate::modes;
-use crate::node::{Base, Item, Node, Side};
-use crate::path::RelPath;
+use crate::local::modes;
+use crate::model::{Base, Item, Node, RelPath, Side};
 use anyhow::Result;
 use kfs_engines::transfer::download::only_mtime;
 use proto::Time;

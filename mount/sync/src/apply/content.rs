@@ -1,14 +1,13 @@
 //! Copies one file or symlink: finds the files that may already have its content, orders the transfer, and publishes it.
 
+use super::transfers::fetch::{Fetched, Fetching, LocalFile};
+use super::transfers::send::Sending;
+use super::transfers::{Order, Subject, extent_ids, has_several_blocks};
 use super::{Executor, Outcome, node};
-use crate::disk::{self, hash_blocks, stat};
-use crate::node::{Base, Content, Hash, Item, Node, Side, Sides, hash};
-use crate::path::RelPath;
+use crate::local::disk::{self, hash_blocks};
+use crate::local::{modes, rules, stat};
+use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, hash};
 use crate::state::Update;
-use crate::transfers::fetch::{Fetched, Fetching, LocalFile};
-use crate::transfers::send::Sending;
-use crate::transfers::{Order, Subject, extent_ids, has_several_blocks};
-use crate::{modes, rules};
 use anyhow::Result;
 use kfs_engines::transfer::upload::{Inherit, Overwrite, Target};
 use kfs_engines::transfer::{ResumeKey, is_large, read_chunk};

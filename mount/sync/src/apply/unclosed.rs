@@ -1,8 +1,7 @@
 //! Keeps a complete local file while a program on a mount is writing its replacement.
 
 use super::Executor;
-use crate::node::{Item, Side};
-use crate::retry::Busy;
+use crate::model::{Busy, Item, Side};
 use anyhow::{Result, ensure};
 use proto::message::{FeedRequest, FeedResponse, UnclosedFile, WriteKind};
 

@@ -1,10 +1,8 @@
 //! A running sync scans without the changes that mounts have not sent yet. The steps that could do harm fetch them first.
 
 use super::Executor;
-use crate::node::{Item, Side};
-use crate::path::RelPath;
+use crate::model::{Busy, Item, RelPath, Side};
 use crate::plan::Step;
-use crate::retry::Busy;
 use anyhow::{Result, ensure};
 use proto::message::{FileKind, Outcome, View};
 

@@ -1,7 +1,7 @@
 //! Replaces the steps that would change a frozen side.
 
 use super::{Fate, Step};
-use crate::node::{Item, Side};
+use crate::model::{Item, Side};
 
 /// The step and the fate instead of the two-way ones. Without a step, the sides stay different.
 pub(super) fn restrict(item: &Item, step: Step, fate: Fate, below: Fate) -> (Option<Step>, Fate) {

@@ -1,9 +1,8 @@
 //! Orders the renames that repeat each side's moves. A move that cannot be repeated becomes a copy and a deletion.
 
 use super::{Action, Step};
-use crate::conflict::is_conflict_copy;
-use crate::node::{Item, Items, Side};
-use crate::path::RelPath;
+use crate::local::conflict::is_conflict_copy;
+use crate::model::{Item, Items, RelPath, Side};
 use proto::chunk::CHUNK_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! `KFS_TEST_SEEDS` sets the number of seeds.
 
 use super::*;
-use crate::node::{Base, Content, FileId, Stamp};
+use crate::model::{Base, Content, FileId, Stamp};
 use proto::Time;
 use proto::message::FileKind;
 

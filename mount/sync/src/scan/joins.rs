@@ -1,13 +1,11 @@
 //! Asks before a local directory joins a share, or takes its place as a private one, just because it has its path.
 
 use super::Scan;
-use crate::deletions::Decision;
-use crate::disk::{Disk, stat};
-use crate::namespaces::Namespaces;
-use crate::node::{FileId, Item, Items, Node, Side};
-use crate::path::RelPath;
+use crate::local::{Disk, stat};
+use crate::model::{Decision, FileId, Item, Items, Node, RelPath, Side};
 use crate::plan::renames;
-use crate::rules::withheld::{Cause, Withheld};
+use crate::privacy::withheld::{Cause, Withheld};
+use crate::remote::Namespaces;
 use crate::state::{Snapshot, State, Update};
 use anyhow::Result;
 use proto::NamespaceId;

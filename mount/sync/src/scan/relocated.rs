@@ -1,9 +1,8 @@
 //! Recognises the files that `kfs share` or a restore has copied. They have new inodes, so they would look edited.
 
-use crate::disk::Disk;
-use crate::namespaces::{Namespace, Namespaces};
-use crate::node::{Item, Items, Node, Side, Stamp, hash};
-use crate::path::RelPath;
+use crate::local::Disk;
+use crate::model::{Item, Items, Node, RelPath, Side, Stamp, hash};
+use crate::remote::{Namespace, Namespaces};
 use crate::state::Update;
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};

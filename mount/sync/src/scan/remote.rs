@@ -1,8 +1,8 @@
 //! Lists the remote side of directories, many with one request.
 
 use super::{Dir, Entries, Entry};
-use crate::namespaces::{Namespace, Namespaces};
-use crate::policy::is_reserved;
+use crate::model::policy::is_reserved;
+use crate::remote::{Namespace, Namespaces};
 use kfs_engines::remote::place::is_link_target;
 use kfs_engines::remote::{RemoteError, wrong};
 use proto::message::{FileKind, Listed, Listing, Op, Outcome, View};

@@ -11,8 +11,8 @@ use super::model::{Kind, Model, Subjects};
 use super::remote::ServerFiles;
 use super::script::{Place, User};
 use crate::Direction;
-use crate::conflict::is_conflict_copy;
-use crate::path::RelPath;
+use crate::local::conflict::is_conflict_copy;
+use crate::model::RelPath;
 use proto::Ino;
 use std::collections::BTreeSet;
 

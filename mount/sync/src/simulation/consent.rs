@@ -4,7 +4,7 @@ use super::checker::{Rule, Violation};
 use super::files::{self, Content, Files, contents, copies};
 use super::model::{Lineage, Model};
 use super::script::{Edit, Place};
-use crate::path::RelPath;
+use crate::model::RelPath;
 use proto::Ino;
 use std::collections::{BTreeMap, BTreeSet};
 

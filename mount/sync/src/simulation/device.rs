@@ -5,7 +5,7 @@ use super::kernel::{Kernel, mkdir};
 use super::link::{Gate, Link};
 use super::script::{Answer, Choice, DeviceSetup, User};
 use super::trace::note;
-use crate::path::RelPath;
+use crate::model::RelPath;
 use crate::status::{Monitor, Phase, commands, flush};
 use crate::{Decision, Direction, Folder, Options, Pairing, Request, Selection, prepare};
 use anyhow::{Context, Result, bail};

@@ -1,7 +1,6 @@
 //! Snapshots of a local or remote tree. They use none of sync's own scanning or matching.
 
-use crate::node::{Hash, hash};
-use crate::path::{IGNORE_FILE, RelPath};
+use crate::model::{Hash, IGNORE_FILE, RelPath, hash};
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;

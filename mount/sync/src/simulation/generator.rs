@@ -2,7 +2,7 @@
 
 use super::files::{CLUB, EXTRACTED, Files, LINKED_RULES, REWRITTEN, TEAM, is_named, may_be_share, share_above};
 use super::script::{Action, Answer, Choice, Command, DeviceSetup, Edit, Incident, Place, Setup, Step, Trigger, User};
-use crate::path::{IGNORE_FILE, RelPath};
+use crate::model::{IGNORE_FILE, RelPath};
 use proto::message::Role;
 use proto::simulation::split_mix;
 

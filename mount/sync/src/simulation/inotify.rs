@@ -3,8 +3,8 @@
 use super::files::is_reserved;
 use super::trace::{note, now_ms, sleep_ms};
 use crate::events::Events;
-use crate::path::RelPath;
-use crate::watcher::departures::{Departure, Departures};
+use crate::events::departures::{Departure, Departures};
+use crate::model::RelPath;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use std::collections::BTreeMap;
 use std::mem::MaybeUninit;

@@ -4,7 +4,7 @@
 
 use super::files::{self, Content, Files, contents, is_ignored, share_above, stem};
 use super::script::{Edit, Place};
-use crate::path::{IGNORE_FILE, RelPath};
+use crate::model::{IGNORE_FILE, RelPath};
 use proto::Ino;
 use std::collections::{BTreeMap, BTreeSet};
 

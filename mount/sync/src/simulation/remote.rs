@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, user_name};
 use super::files::{self, Content, Entry, Files, TEAM, padded};
 use super::script::{Command, Edit, User};
-use crate::path::{IGNORE_FILE, RelPath};
+use crate::model::{IGNORE_FILE, RelPath};
 use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source};

@@ -1,8 +1,8 @@
 //! What users do in a run, and which faults happen. A step that has become impossible is skipped, so any can be removed.
 
 use super::files::Files;
-use crate::host::Fault;
-use crate::path::RelPath;
+use crate::model::RelPath;
+use crate::model::host::Fault;
 use proto::message::Role;
 
 #[derive(Clone)]

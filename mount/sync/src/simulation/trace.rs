@@ -1,6 +1,6 @@
 //! The virtual date, and the record of what happens in this thread's run.
 
-use crate::node::{Hash, hash};
+use crate::model::{Hash, hash};
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::time::Duration;

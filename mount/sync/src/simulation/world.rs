@@ -13,7 +13,7 @@ use super::remote::{RemoteUsers, ServerFiles};
 use super::script::{Action, Answer, Choice, Command, Edit, Incident, Place, Script, Setup, Step, Trigger, User};
 use super::trace::{self, Trace, note, now_ms, sleep_ms};
 use crate::Direction;
-use crate::path::{IGNORE_FILE, RelPath};
+use crate::model::{IGNORE_FILE, RelPath};
 use crate::status::Phase;
 use anyhow::{Result, anyhow};
 use proto::message::{Delete, Op, Role, Upload};

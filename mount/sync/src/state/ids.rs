@@ -3,8 +3,7 @@
 //! Entries are hints: an earlier version may have changed the base without them.
 
 use super::Raw;
-use crate::node::{Base, Side};
-use crate::path::RelPath;
+use crate::model::{Base, RelPath, Side};
 use anyhow::Result;
 use redb::{ReadOnlyTable, Table, TableDefinition};
 

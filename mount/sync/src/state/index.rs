@@ -3,8 +3,7 @@
 //! A key is a size, a fingerprint and a path. Entries are hints: the caller verifies each block.
 
 use super::Raw;
-use crate::node::{Base, Hash};
-use crate::path::RelPath;
+use crate::model::{Base, Hash, RelPath};
 use anyhow::Result;
 use redb::{ReadOnlyTable, Table, TableDefinition};
 

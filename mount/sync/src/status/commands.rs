@@ -5,10 +5,8 @@
 
 use super::lag::{Lag, overlaps};
 use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, with_socket};
-use crate::choices::Selection;
-use crate::deletions::Decision;
-use crate::guard::Paths;
-use crate::path::RelPath;
+use crate::model::{Decision, RelPath, Selection};
+use crate::safety::guard::Paths;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,9 +3,10 @@
 //! A sync answers only after a full scan that began after the request, and once it has nothing left to do.
 
 use super::{List, Monitor, Report, with_socket};
-use crate::choices::Direction;
-use crate::guard::held_message;
-use crate::policy::omits_content;
+use crate::events::{Verdict, Waiters};
+use crate::model::Direction;
+use crate::model::policy::omits_content;
+use crate::safety::guard::held_message;
 use anyhow::{Context, Result, anyhow, bail};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -16,13 +17,6 @@ pub(super) const REQUEST: u8 = b'f';
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_REPLY_BYTES: u64 = 64 << 10;
 const TIMED_OUT: &str = "timed out; sync keeps running: see `kfs status` with the folder's path, or raise --timeout";
-
-/// The error says why some changes are not on the server.
-type Verdict = Result<(), String>;
-
-/// The connections of the commands that wait for a verdict.
-#[derive(Default)]
-pub struct Waiters(Vec<UnixStream>);
 
 /// Waits until the running sync has made all changes durable. Returns `false` if no sync is running.
 pub fn ask(dir: &Path, deadline: Instant) -> Result<bool> {
@@ -54,23 +48,6 @@ pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
         queue.scope.add_everything();
     });
     Ok(())
-}
-
-impl Waiters {
-    /// Adds waiters, and drops the commands that have hung up, which would pile up during an outage.
-    pub fn add(&mut self, others: Waiters) {
-        self.0.retain_mut(|stream| stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
-        self.0.extend(others.0);
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn answer(&mut self, verdict: &Verdict) {
-        let reply = serde_json::to_vec(verdict).unwrap_or_default();
-        self.0.drain(..).for_each(|mut stream| drop(stream.write_all(&reply)));
-    }
 }
 
 fn exchange(dir: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
@@ -116,8 +93,8 @@ fn require_empty(list: &List, problem: &str) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::RelPath;
-    use crate::scan::SPECIAL_FILE;
+    use crate::model::RelPath;
+    use crate::model::policy::SPECIAL_FILE;
 
     fn one(reason: &str) -> List {
         List::with_reasons([(&RelPath::new(b"file"), reason)].into_iter())

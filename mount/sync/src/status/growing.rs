@@ -1,7 +1,6 @@
 //! Keeps a remote file that never stops growing, such as a colleague's log, from delaying a flush.
 
-use crate::node::{Item, Side};
-use crate::path::RelPath;
+use crate::model::{Item, RelPath, Side};
 use crate::plan::{Action, Step};
 use std::collections::BTreeMap;
 

@@ -2,14 +2,12 @@
 
 use super::Syncer;
 use crate::apply::Executor;
-use crate::journal::Journal;
-use crate::node::{Items, Side};
-use crate::path::{RelPath, Scope};
+use crate::apply::journal::Journal;
+use crate::apply::transfers::InBackground;
+use crate::model::{Busy, Items, RelPath, Scope, Side};
 use crate::plan::{Action, Plan, Step};
-use crate::retry::Busy;
 use crate::state::Update;
 use crate::status::{List, Phase};
-use crate::transfers::InBackground;
 use anyhow::Result;
 use kfs_engines::report::Work;
 use std::cell::RefCell;

@@ -1,0 +1,334 @@
+//! Reads and changes the local folder while other programs use it.
+//!
+//! No file is unlinked or overwritten. It is moved to the trash and checked there; if it has changed since the scan, it
+//! returns as a conflict copy. Symlinks are never followed.
+
+use super::conflict;
+use super::modes::{self, with_write_access};
+use super::trash::Trash;
+use crate::model::{
+    Busy, Fatal, Hash, LOCK_FILE, Node, RelPath, SAMPLED_BYTES, STAGING_DIR, STATE_DIR, Sketch, Stamp, hash,
+};
+use anyhow::{Result, ensure};
+use kfs_engines::transfer::extents::skip_hole;
+use kfs_engines::transfer::own_files::Exclusions;
+use kfs_engines::transfer::read_chunk;
+use kfs_sys::mountinfo;
+use kfs_sys::text::shown;
+use proto::chunk::CHUNK_BYTES;
+use proto::message::FileKind;
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with};
+use rustix::io::Errno;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// Downloads leave this much, so that the state can still be written.
+const RESERVE_BYTES: u64 = 4 << 20;
+/// The most paths to flush one by one. For more, flushing the whole filesystem is faster.
+const MAX_FSYNCS: usize = 16;
+/// The libc crate lacks it.
+const F_SETSIG: libc::c_int = 10;
+
+pub struct Disk {
+    pub root: PathBuf,
+    pub trash: Trash,
+    pub own_files: Exclusions,
+    /// The device and inode of the lock file; `None` in a dry run before pairing.
+    identity: Option<(u64, u64)>,
+    staged: Cell<u64>,
+    displaced: RefCell<Vec<(PathBuf, RelPath, Node)>>,
+    conflict_copies: RefCell<Vec<RelPath>>,
+}
+
+/// A download, which is removed unless it gets installed. One outside the staging directory stays for resuming.
+pub struct Staged(pub PathBuf);
+
+impl Drop for Staged {
+    fn drop(&mut self) {
+        if self.0.parent().is_some_and(|dir| dir.ends_with(STAGING_DIR)) {
+            let _ = fs::remove_file(&self.0);
+        }
+    }
+}
+
+impl Disk {
+    pub fn new(root: &Path) -> Disk {
+        Disk {
+            root: root.to_owned(),
+            trash: Trash::new(&root.join(STATE_DIR)),
+            own_files: Exclusions::default(),
+            identity: identity(root),
+            staged: Cell::new(0),
+            displaced: RefCell::default(),
+            conflict_copies: RefCell::default(),
+        }
+    }
+
+    pub fn check_root(&self) -> Result<()> {
+        let advice = "mount its disk or put it back, then start sync again";
+        let gone = || {
+            Fatal(format!("{} or its {STATE_DIR} directory is missing or was replaced; {advice}", shown(&self.root)))
+        };
+        ensure!(identity(&self.root) == self.identity, gone());
+        Ok(())
+    }
+
+    pub fn join(&self, path: &RelPath) -> PathBuf {
+        self.root.join(path.as_path())
+    }
+
+    /// [`Disk::join`], after checking that no symlink leads there.
+    pub fn locate(&self, path: &RelPath) -> Result<PathBuf> {
+        for dir in path.parent().ancestry() {
+            ensure!(fs::symlink_metadata(self.join(&dir))?.is_dir(), Busy::Changed);
+        }
+        Ok(self.join(path))
+    }
+
+    /// Opens a file or directory that is still as it was scanned.
+    pub fn open(&self, path: &RelPath, scanned: Node) -> Result<File> {
+        let file = open(&self.locate(path)?)?;
+        ensure!(scanned.matches(Node::local(&file.metadata()?)), Busy::Changed);
+        Ok(file)
+    }
+
+    pub fn stage(&self) -> Staged {
+        self.staged.set(self.staged.get() + 1);
+        Staged(self.root.join(STATE_DIR).join(STAGING_DIR).join(self.staged.get().to_string()))
+    }
+
+    pub fn ensure_space(&self, bytes: u64) -> io::Result<()> {
+        let disk = rustix::fs::statvfs(&self.root)?;
+        let fits = disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes + RESERVE_BYTES;
+        if fits { Ok(()) } else { Err(Errno::NOSPC.into()) }
+    }
+
+    /// Fails unless the file is certainly as it was scanned, and no program is writing it.
+    pub fn ensure_idle(&self, path: &RelPath, scanned: Node) -> Result<PathBuf> {
+        let file = self.locate(path)?;
+        ensure!(!is_open_for_writing(&file), Busy::Open);
+        ensure!(!scanned.is_recent() && scanned.matches(stat(&file)?), Busy::Changed);
+        Ok(file)
+    }
+
+    pub fn install(&self, staged: &Staged, path: &RelPath, replaced: Option<Node>) -> Result<()> {
+        modes::adapt(&staged.0, &self.locate(path)?, replaced)?;
+        self.put_in_place(staged, path, replaced)
+    }
+
+    /// Like [`Disk::install`], but the local file stays as a conflict copy.
+    pub fn install_beside(&self, staged: &Staged, path: &RelPath, local: Option<Node>) -> Result<()> {
+        modes::adapt(&staged.0, &self.locate(path)?, local)?;
+        self.move_aside(path)?;
+        self.put_in_place(staged, path, None)
+    }
+
+    pub fn mkdir(&self, path: &RelPath, mode: u32) -> Result<Node> {
+        let dir = self.locate(path)?;
+        with_write_access(&[&dir], || rustix::fs::mkdir(&dir, mode.into())).map_err(io::Error::from)?;
+        modes::set_new_directory(&open(&dir)?, mode)?;
+        Ok(stat(&dir)?)
+    }
+
+    fn put_in_place(&self, staged: &Staged, path: &RelPath, replaced: Option<Node>) -> Result<()> {
+        let Some(old) = replaced else { return Ok(rename_new(&staged.0, &self.locate(path)?)?) };
+        let file = self.ensure_idle(path, old)?;
+        // The exchange happens in the trash, because the staging directory is emptied after a crash.
+        let trashed = self.trash.place(path, old.size)?;
+        rename_new(&staged.0, &trashed)?;
+        match with_write_access(&[&file], || renameat_with(CWD, &trashed, CWD, &file, RenameFlags::EXCHANGE)) {
+            Ok(()) => self.watch_displaced(trashed, path, old),
+            Err(error) => {
+                fs::rename(&trashed, &staged.0)?;
+                ensure!(error == Errno::INVAL, io::Error::from(error));
+                self.remove(path, old)?;
+                self.put_in_place(staged, path, None)
+            }
+        }
+    }
+
+    pub fn remove(&self, path: &RelPath, old: Node) -> Result<()> {
+        if old.is_dir() {
+            let dir = self.locate(path)?;
+            return Ok(with_write_access(&[&dir], || rustix::fs::rmdir(&dir)).map_err(io::Error::from)?);
+        }
+        let (file, trashed) = (self.ensure_idle(path, old)?, self.trash.place(path, old.size)?);
+        rename_new(&file, &trashed)?;
+        self.watch_displaced(trashed, path, old)
+    }
+
+    pub fn rename(&self, from: &RelPath, to: &RelPath) -> Result<()> {
+        Ok(rename_new(&self.locate(from)?, &self.locate(to)?)?)
+    }
+
+    pub fn move_aside(&self, path: &RelPath) -> Result<()> {
+        self.keep_as_conflict(&self.locate(path)?, path)
+    }
+
+    /// Checks the displaced files once more, for a program that was just opening one. Returns all new conflict copies.
+    pub fn take_conflict_copies(&self) -> Result<Vec<RelPath>> {
+        for (trashed, path, old) in self.displaced.take() {
+            self.rescue(&trashed, &path, old)?;
+        }
+        Ok(self.conflict_copies.take())
+    }
+
+    /// Makes these files and directories durable.
+    pub fn flush(&self, paths: &BTreeSet<PathBuf>) -> io::Result<()> {
+        let files = (paths.len() <= MAX_FSYNCS).then(|| {
+            let files = paths.iter().map(|path| open(path));
+            files
+                .filter(|file| !file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound))
+                .collect::<io::Result<Vec<_>>>()
+        });
+        match files {
+            Some(Ok(files)) => files.iter().try_for_each(File::sync_all),
+            _ => Ok(rustix::fs::syncfs(File::open(&self.root)?)?),
+        }
+    }
+
+    fn watch_displaced(&self, trashed: PathBuf, path: &RelPath, old: Node) -> Result<()> {
+        if !self.rescue(&trashed, path, old)? {
+            self.displaced.borrow_mut().push((trashed, path.clone(), old));
+        }
+        Ok(())
+    }
+
+    fn rescue(&self, trashed: &Path, path: &RelPath, old: Node) -> Result<bool> {
+        // The move has changed its ctime.
+        let unstamped = |node| Node { stamp: Stamp::None, ..node };
+        let has_changed =
+            is_open_for_writing(trashed) || stat(trashed).is_ok_and(|now| !unstamped(old).matches(unstamped(now)));
+        if has_changed {
+            // Its directory may be gone by now.
+            self.keep_as_conflict(trashed, path)
+                .or_else(|_| self.keep_as_conflict(trashed, &RelPath::new(path.name())))?;
+        }
+        Ok(has_changed)
+    }
+
+    fn keep_as_conflict(&self, file: &Path, path: &RelPath) -> Result<()> {
+        for copy in conflict::candidates(&self.root, path, &conflict::host_name()) {
+            match rename_new(file, &self.locate(&copy)?) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+                renamed => renamed?,
+            }
+            self.conflict_copies.borrow_mut().push(copy);
+            return Ok(());
+        }
+        Err(Busy::Changed.into())
+    }
+}
+
+impl Sketch {
+    /// Empty if the file is unreadable.
+    pub fn read(file: &Path) -> Sketch {
+        let mut start = Vec::with_capacity(SAMPLED_BYTES);
+        let read = open(file).and_then(|file| file.take(SAMPLED_BYTES as u64).read_to_end(&mut start));
+        read.map(|_| Sketch::of(&start)).unwrap_or_default()
+    }
+}
+
+/// Does not touch the absolute path `dir`, whose mount may hang.
+pub fn is_in_mount(dir: &Path) -> bool {
+    let mounts = mountinfo::read().unwrap_or_default();
+    dir.ancestors().find_map(|above| mountinfo::at(&mounts, above)).is_some_and(|mount| mount.is_kfs())
+}
+
+pub fn stat(file: &Path) -> io::Result<Node> {
+    Ok(Node::local(&fs::symlink_metadata(file)?))
+}
+
+/// Hashes a file block by block, or a symlink's target.
+pub fn hash_blocks(file: &Path, node: Node) -> io::Result<Vec<Hash>> {
+    if node.kind == FileKind::Symlink {
+        return Ok(vec![hash(fs::read_link(file)?.as_os_str().as_bytes())]);
+    }
+    let file = open(file)?;
+    let mut blocks = Vec::new();
+    loop {
+        hash_hole(&file, node.size, &mut blocks)?;
+        let Some(block) = read_chunk(&file, node.size)? else { return Ok(blocks) };
+        blocks.push(hash(&block));
+    }
+}
+
+/// [`skip_hole`] that adds the hashes of the skipped blocks.
+pub fn hash_hole(file: &File, size: u64, blocks: &mut Vec<Hash>) -> io::Result<u64> {
+    static ZEROS: LazyLock<Hash> = LazyLock::new(|| hash(&vec![0; CHUNK_BYTES]));
+    let bytes = skip_hole(file, size)?;
+    blocks.resize_with(blocks.len() + (bytes / CHUNK_BYTES as u64) as usize, || *ZEROS);
+    Ok(bytes)
+}
+
+/// Whether a filesystem is mounted here, including bind mounts, which keep the device number.
+pub fn is_mountpoint(dir: &Path) -> bool {
+    let stat = rustix::fs::statx(CWD, dir, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+pub fn open(file: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(file)
+}
+
+fn identity(root: &Path) -> Option<(u64, u64)> {
+    fs::metadata(root.join(STATE_DIR).join(LOCK_FILE)).ok().map(|meta| (meta.dev(), meta.ino()))
+}
+
+fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    let rename = || match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // The filesystem lacks the flag, but the kernel has just found the name free.
+        Err(Errno::INVAL) => rustix::fs::rename(from, to),
+        renamed => renamed,
+    };
+    Ok(with_write_access(&[from, to], rename)?)
+}
+
+/// The kernel refuses a read lease on such a file. NFS refuses most leases, so it gives no answer.
+pub fn is_open_for_writing(file: &Path) -> bool {
+    let Ok(file) = open(file) else { return false };
+    // SAFETY: plain calls on an open descriptor, whose close ends the lease. A lease break sends SIGURG, which is ignored.
+    let is_refused = unsafe {
+        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
+            && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) != 0
+    };
+    is_refused
+        && io::Error::last_os_error().kind() == ErrorKind::WouldBlock
+        && rustix::fs::fstatfs(&file).is_ok_and(|disk| disk.f_type != rustix::fs::NFS_SUPER_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holes_hash_like_zeros() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::os::unix::fs::FileExt::write_all_at(file.as_file(), b"data", 1_200_000).unwrap();
+        file.as_file().set_len(3_000_000).unwrap();
+        let expected = Vec::from_iter(fs::read(file.path()).unwrap().chunks(CHUNK_BYTES).map(hash));
+        assert_eq!(hash_blocks(file.path(), stat(file.path()).unwrap()).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_write_that_races_with_a_deletion_survives() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, path) = (Disk::new(dir.path()), RelPath::new(b"file"));
+        let (file, link) = (disk.join(&path), dir.path().join("link"));
+        fs::write(&file, "old").unwrap();
+        fs::hard_link(&file, &link).unwrap();
+        let scanned = std::iter::repeat_with(|| stat(&file).unwrap()).find(|node| !node.is_recent()).unwrap();
+        assert!(disk.remove(&path, scanned.unverified()).is_err(), "a recent ctime proves nothing");
+        disk.remove(&path, scanned).unwrap();
+        fs::write(&link, "edited").unwrap();
+        let copies = disk.take_conflict_copies().unwrap();
+        assert_eq!(fs::read(disk.join(&copies[0])).unwrap(), b"edited");
+    }
+}

@@ -1,0 +1,50 @@
+//! Reads the traces that git leaves in a work tree.
+
+use super::disk::{self, Disk};
+use crate::model::policy::{BUILD_EXTENSIONS, has_extension, is_build_name};
+use crate::model::{IGNORE_FILE, RelPath};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+const CHECKOUT_TIME: Duration = Duration::from_secs(2);
+const MAX_LINK_BYTES: u64 = 8192;
+
+pub fn is_build_output(disk: &Disk, withheld: &RelPath) -> bool {
+    is_build_name(withheld)
+        && disk.join(withheld).is_dir() != has_extension(withheld, &BUILD_EXTENSIONS)
+        && has_checked_out_rules(&disk.join(withheld))
+}
+
+/// Whether a version control system may replace this file.
+pub fn is_in_work_tree(file: &Path) -> bool {
+    file.ancestors().any(|dir| [".git", ".hg", ".jj", ".svn"].iter().any(|name| dir.join(name).exists()))
+}
+
+pub fn dot_git(file: &Path) -> Option<PathBuf> {
+    file.ancestors().map(|dir| dir.join(".git")).find(|path| path.exists())
+}
+
+/// Whether git's last switch of branches has written or removed an ignore file above this path, and none is newer.
+fn has_checked_out_rules(path: &Path) -> bool {
+    let Some(switched) = dot_git(path).and_then(|it| mtime(&repository(it).join("HEAD"))) else { return false };
+    let (dirs, rules) = (|| path.ancestors().skip(1), |dir: &Path| mtime(&dir.join(IGNORE_FILE)));
+    let is_by_checkout = |time: SystemTime| switched.duration_since(time).is_ok_and(|age| age < CHECKOUT_TIME);
+    dirs().filter_map(rules).all(|written| written <= switched)
+        && dirs().filter_map(|dir| rules(dir).or_else(|| mtime(dir))).any(is_by_checkout)
+}
+
+/// Whether git is at work, or has written its index since a missing file was last seen.
+pub fn may_have_removed(repository: &Path, seen: SystemTime) -> bool {
+    repository.join("index.lock").exists() || mtime(&repository.join("index")) >= Some(seen)
+}
+
+fn mtime(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
+}
+
+pub fn repository(dot_git: PathBuf) -> PathBuf {
+    // In a submodule or a further work tree, `.git` is a file that names the repository.
+    let link = disk::open(&dot_git).and_then(|link| proto::text::read(link, MAX_LINK_BYTES)).ok();
+    let target = link.and_then(|text| Some(dot_git.with_file_name(text.strip_prefix("gitdir:")?.trim())));
+    target.unwrap_or(dot_git)
+}

@@ -1,0 +1,286 @@
+//! Remembers the rules that each local directory had, and finds the entries that have lost their rule without consent.
+//!
+//! An edit in place changes an ignore file's remembered text too, so it uncovers nothing here. Any other change makes
+//! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
+
+use super::lookout::Sighting;
+use super::sources;
+use crate::local::disk::is_open_for_writing;
+use crate::local::rules::{RuleFile, Rules, Syntax, parse};
+use crate::local::{Disk, git, stat};
+use crate::model::policy::is_reserved;
+use crate::model::{Busy, FileId, IGNORE_FILE, Items, Node, RelPath, Side, Stamp, host};
+use crate::state::{Snapshot, State};
+use anyhow::{Result, ensure};
+use ignore::gitignore::Gitignore;
+use proto::Time;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::rc::Rc;
+
+/// The most views of one directory. While no scan enters it, each change of the rules above adds one.
+const MAX_VIEWS: usize = 32;
+/// Up to this many missing directories are remembered, because they may return.
+const MAX_MISSING: usize = 1024;
+
+#[derive(Default)]
+pub struct Memory {
+    syntax: Syntax,
+    versions: BTreeMap<VersionId, Version>,
+    /// Each directory's views, by its id or [`FileId::NONE`] for the root. Directories without rules have no entry.
+    views: BTreeMap<FileId, Vec<View>>,
+    parsed: BTreeMap<Layer, Rc<(RelPath, Gitignore)>>,
+    unsaved: BTreeSet<Key>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+enum Key {
+    Version(VersionId),
+    Views(FileId),
+}
+
+#[derive(Serialize, Deserialize)]
+enum Row {
+    Version(VersionId, Version),
+    Views(FileId, Vec<View>),
+}
+
+/// An ignore file at or above a directory.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Layer {
+    dir: RelPath,
+    version: VersionId,
+}
+
+/// A local directory whose rules a scan has just read.
+pub struct Visit<'a> {
+    pub disk: &'a Disk,
+    pub base: &'a Snapshot,
+    pub path: &'a RelPath,
+    pub id: FileId,
+    pub rules: &'a Rules,
+    pub own_file: Option<RuleFile>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct VersionId(u64);
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Version {
+    file: FileId,
+    text: String,
+    link: Option<OsString>,
+    mtime: Time,
+    /// The file's time in the base, which a download changes.
+    synced_mtime: Option<Time>,
+    /// Whether this machine's user created the file, so that its `!` patterns count as consent to upload.
+    is_own: bool,
+}
+
+/// A directory's path and rules at one time.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct View {
+    path: RelPath,
+    layers: Vec<Layer>,
+}
+
+impl Memory {
+    pub fn load(state: &mut State, syntax: Syntax) -> Result<Memory> {
+        let mut memory = Memory { syntax, ..Memory::default() };
+        for row in state.load_rules()? {
+            match row {
+                Row::Version(id, version) => _ = memory.versions.insert(id, version),
+                Row::Views(id, views) => _ = memory.views.insert(id, views),
+            }
+        }
+        Ok(memory)
+    }
+
+    /// Fails if a directory's ignore file has changed in place by one bit, or without a new modification time.
+    pub fn check_intact(&self, dir: &RelPath, id: FileId, file: &RuleFile) -> Result<()> {
+        let views = self.views.get(if dir.is_root() { &FileId::NONE } else { &id }).into_iter().flatten();
+        for old in views.filter_map(View::own_version).map(|id| &self.versions[&id]) {
+            if old.file == file.node.id && old.text.len() == file.text.len() && old.text != file.text {
+                let changes = Vec::from_iter(old.text.bytes().zip(file.text.bytes()).filter(|(old, new)| old != new));
+                // A changed digit or letter case can differ by one bit too, but is an ordinary edit.
+                let is_flip = matches!(changes[..], [(old, new)] if (old ^ new).is_power_of_two() && !old.eq_ignore_ascii_case(&new) && !(old.is_ascii_digit() && new.is_ascii_digit()));
+                ensure!(
+                    !is_flip && old.mtime != file.node.mtime,
+                    "its last change looks like damage; correct it, or add an empty line to confirm it"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the remembered rules exclude the entry too.
+    pub fn covers(&mut self, Sighting { path, is_dir, parent }: &Sighting) -> bool {
+        let views = self.views.get(&parent.unwrap_or(FileId::NONE)).cloned().unwrap_or_default();
+        views.iter().any(|view| self.rules_of(view).is_ok_and(|it| it.excludes(&view.path.join(path.name()), *is_dir)))
+    }
+
+    /// Returns the entries that have lost their rule without consent. Adds the directory's ignore file to `layers`.
+    pub fn visit(
+        &mut self,
+        visit: &Visit,
+        layers: &mut Vec<Layer>,
+        scanned: impl Iterator<Item = (RelPath, Node)>,
+    ) -> Result<Vec<RelPath>> {
+        let key = if visit.path.is_root() { FileId::NONE } else { visit.id };
+        let mut former = self.views.get(&key).cloned().unwrap_or_default();
+        // A copy or a replacement has a new id.
+        let replaced = visit.base.get(visit.path)?.map(|base| base.nodes.local.id).filter(|id| *id != key);
+        let inherited = replaced.and_then(|id| self.views.get(&id)).into_iter().flatten();
+        former.extend(inherited.filter(|view| view.path == *visit.path).cloned());
+        if let Some(file) = &visit.own_file {
+            let version = self.version_of(visit, file, former.iter().find_map(View::own_version))?;
+            layers.push(Layer { dir: visit.path.clone(), version });
+        }
+        let (current, mut uncovered) = (View { path: visit.path.clone(), layers: layers.clone() }, Vec::new());
+        former.retain(|view| *view != current);
+        if !former.is_empty() {
+            let entries = BTreeMap::from_iter(scanned.chain(visit.list()?));
+            for view in &former {
+                uncovered.extend(self.excluded_by(view, &entries)?);
+            }
+            uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
+                Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
+                None => entries[path].is_dir() || !visit.rules.excludes_original_of(path),
+            });
+        }
+        let earlier = if layers.is_empty() { self.views.remove(&key) } else { self.views.insert(key, vec![current]) };
+        self.unsaved.extend((earlier.as_ref() != self.views.get(&key)).then_some(Key::Views(key)));
+        Ok(uncovered)
+    }
+
+    pub fn clear(&mut self) {
+        self.unsaved.extend(std::mem::take(&mut self.views).into_keys().map(Key::Views));
+    }
+
+    /// Forgets the directories that `items`, a scan of the whole folder, lacks, once they exceed [`MAX_MISSING`].
+    pub fn drop_missing(&mut self, items: &Items) {
+        let nodes = items.values().flat_map(|item| item.now.local.into_iter().chain(item.before(Side::Local)));
+        let present = BTreeSet::from_iter(nodes.filter(Node::is_dir).map(|node| node.id).chain([FileId::NONE]));
+        let is_unlisted = |dir: RelPath| items.get(&dir).is_some_and(|item| item.skip.is_some() || item.is_pruned);
+        let may_exist = |id: &FileId, views: &[View]| {
+            present.contains(id) || views.iter().flat_map(|view| view.path.ancestry()).any(is_unlisted)
+        };
+        if !items.is_empty() && self.views.iter().filter(|(id, views)| !may_exist(id, views)).count() > MAX_MISSING {
+            self.unsaved
+                .extend(self.views.extract_if(.., |id, views| !may_exist(id, views)).map(|(id, _)| Key::Views(id)));
+        }
+    }
+
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        self.parsed.clear();
+        if matches!(self.unsaved.first(), Some(Key::Version(_))) {
+            let layers = self.views.values().flatten().flat_map(|view| &view.layers);
+            let used = BTreeSet::from_iter(layers.map(|layer| layer.version));
+            self.unsaved
+                .extend(self.versions.extract_if(.., |id, _| !used.contains(id)).map(|(id, _)| Key::Version(id)));
+        }
+        if !self.unsaved.is_empty() {
+            let row = |key: &Key| match *key {
+                Key::Version(id) => Some(Row::Version(id, self.versions.get(&id)?.clone())),
+                Key::Views(id) => Some(Row::Views(id, self.views.get(&id)?.clone())),
+            };
+            state.store_rules(self.unsaved.iter().map(|key| (key, row(key))))?;
+            self.unsaved.clear();
+        }
+        Ok(())
+    }
+
+    /// Records an ignore file's text. Returns `earlier` if at most this machine's user has changed it, else a new id.
+    fn version_of(&mut self, visit: &Visit, file: &RuleFile, earlier: Option<VersionId>) -> Result<VersionId> {
+        let name = visit.path.join(IGNORE_FILE.as_bytes());
+        let (local, mtime) = (visit.disk.join(&name), file.node.mtime);
+        let synced = visit.base.get(&sources::follow(visit.disk, &name).pop().unwrap_or(name))?.map(|base| base.nodes);
+        let (link, synced_mtime) = (local.read_link().ok().map(OsString::from), synced.map(|nodes| nodes.local.mtime));
+        let is_written_by_user = || {
+            let Ok(real) = local.canonicalize() else { return false };
+            let is_downloaded = synced.is_some_and(|it| it.local.mtime == mtime || it.remote.stamp == Stamp::Outdated);
+            // A power cut can empty a file that was just saved.
+            let may_be_cut = file.node.size == 0 && host::boot_time().is_none_or(|boot| mtime < boot);
+            // Git, tar and rsync replace files just as some editors do, and may leave no other trace.
+            let is_edit =
+                earlier.map_or_else(|| !git::is_in_work_tree(&real), |id| self.versions[&id].file == file.node.id);
+            // `cp -a` writes in place, but then sets the time back.
+            let is_backdated = matches!(file.node.stamp, Stamp::Ctime(ctime) | Stamp::RecentCtime(ctime) if ctime.secs > mtime.secs.saturating_add(1));
+            !is_downloaded
+                && !may_be_cut
+                && !is_open_for_writing(&real)
+                && is_edit
+                && !is_backdated
+                && stat(&real).is_ok_and(|now| file.node.matches(now))
+        };
+        // Damage keeps the time, and a restore sets an older one.
+        let follows = |old: &Version| {
+            mtime > old.mtime && link == old.link && [old.synced_mtime, Some(old.mtime)].contains(&synced_mtime)
+        };
+        let (id, is_own) = match earlier.map(|id| (id, &self.versions[&id])) {
+            Some((id, old)) if old.text == file.text || follows(old) && is_written_by_user() => (id, old.is_own),
+            _ => {
+                let next = VersionId(self.versions.last_key_value().map_or(0, |(last, _)| last.0 + 1));
+                (next, earlier.is_none() && synced.is_none() && is_written_by_user())
+            }
+        };
+        let version = Version { file: file.node.id, text: file.text.clone(), link, mtime, synced_mtime, is_own };
+        if self.versions.get(&id) != Some(&version) {
+            self.versions.insert(id, version);
+            self.parsed.retain(|layer, _| layer.version != id);
+            self.unsaved.insert(Key::Version(id));
+        }
+        Ok(id)
+    }
+
+    fn rules_of(&mut self, view: &View) -> Result<Rules> {
+        let mut rules = Rules::new(self.syntax);
+        for layer in &view.layers {
+            if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
+                slot.insert(Rc::new((layer.dir.clone(), parse(&self.versions[&layer.version].text, self.syntax)?)));
+            }
+            rules.files.push(Rc::clone(&self.parsed[layer]));
+        }
+        Ok(rules)
+    }
+
+    /// The entries that a former view excludes. Subdirectories that were never scanned under that view inherit it.
+    fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>) -> Result<Vec<RelPath>> {
+        let (rules, mut excluded) = (self.rules_of(view)?, Vec::new());
+        for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
+            let old_path = view.path.join(path.name());
+            if rules.excludes(&old_path, node.is_dir()) || !node.is_dir() && rules.excludes_original_of(&old_path) {
+                excluded.push(path.clone());
+            } else if node.is_dir() {
+                let views = self.views.entry(node.id).or_default();
+                if !views.iter().any(|own| own.path == old_path && own.layers.starts_with(&view.layers)) {
+                    views.truncate(MAX_VIEWS - 1);
+                    views.push(View { path: old_path, layers: view.layers.clone() });
+                    self.unsaved.insert(Key::Views(node.id));
+                }
+            }
+        }
+        Ok(excluded)
+    }
+}
+
+impl View {
+    fn own_version(&self) -> Option<VersionId> {
+        self.layers.last().filter(|layer| layer.dir == self.path).map(|layer| layer.version)
+    }
+}
+
+impl Visit<'_> {
+    /// Lists the directory again. The scan may have listed only some entries, and did so before it read the rules.
+    fn list(&self) -> Result<Vec<(RelPath, Node)>> {
+        let dir = self.disk.join(self.path);
+        let names = fs::read_dir(&dir)?.map(|entry| Ok(self.path.join(entry?.file_name().as_bytes())));
+        let paths = names.collect::<Result<BTreeSet<RelPath>>>()?.into_iter();
+        let entries = paths.filter_map(|path| stat(&self.disk.join(&path)).ok().map(|node| (path, node))).collect();
+        ensure!(stat(&dir)?.id == self.id, Busy::Changed);
+        Ok(entries)
+    }
+}

@@ -1,0 +1,106 @@
+//! Tracks the files that rules come from, so that no transfer overtakes a change of its rules.
+
+use crate::local::Disk;
+use crate::model::{RelPath, Scope, Side};
+use crate::plan::{Action, Step};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+/// The most symlinks to follow, as in the kernel.
+const MAX_LINKS: usize = 40;
+
+/// For each directory whose ignore file is a symlink, the paths that it leads through.
+pub type Links = BTreeMap<RelPath, Vec<RelPath>>;
+
+#[derive(Default)]
+pub struct Sources {
+    links: Links,
+    /// Sources whose remote version has yet to arrive.
+    awaited: BTreeSet<RelPath>,
+}
+
+impl Sources {
+    pub fn begin_round(&self, scope: &mut Scope) {
+        for (dir, targets) in &self.links {
+            if targets.iter().any(|target| scope.covers(target)) {
+                scope.add_tree(dir.clone());
+                targets.iter().for_each(|target| scope.add_entry(target.clone()));
+            }
+        }
+    }
+
+    pub fn scanned(&mut self, scope: &Scope, links: Links) {
+        self.links.retain(|dir, _| !scope.covers_tree(dir));
+        self.links.extend(links);
+        self.awaited.retain(|source| !scope.covers(source));
+    }
+
+    /// The directories that take rules from this path, or from a link's target below it.
+    pub fn governed_by<'a>(&'a self, path: &'a RelPath) -> impl Iterator<Item = RelPath> + 'a {
+        let linked = self.links.iter().filter(|(_, targets)| targets.iter().any(|target| target.is_within(path)));
+        linked.map(|(dir, _)| dir.clone()).chain(path.is_ignore_file().then(|| path.parent()))
+    }
+
+    /// Drops transfers that incoming rules may exclude. Their arrival rescans the directory.
+    pub fn postpone_transfers(&mut self, actions: &mut Vec<Action>) {
+        for Action { path, step } in actions.iter() {
+            let is_incoming =
+                matches!(step, Step::Copy(Side::Local) | Step::Compare | Step::Rename { side: Some(Side::Local), .. });
+            if is_incoming && self.governed_by(path).next().is_some() {
+                self.awaited.insert(path.clone());
+            }
+        }
+        let dirs = self.awaited.iter().flat_map(|source| self.governed_by(source)).collect();
+        actions.retain(|Action { path, step }| {
+            // A source waits only for those of higher directories.
+            let waits = |subject: RelPath| !subject.is_root() && subject.parent().is_within_any(&dirs);
+            let is_transfer = matches!(step, Step::Copy(_) | Step::Compare | Step::Mkdir(_));
+            !is_transfer || !self.governed_by(path).chain([path.clone()]).all(waits)
+        });
+    }
+}
+
+/// The symlinks in the folder that opening `link` follows, and the file at their end, which may be missing.
+pub fn follow(disk: &Disk, link: &RelPath) -> Vec<RelPath> {
+    let (mut passed, mut at) = (Vec::new(), disk.join(&link.parent()));
+    resolve(&mut at, RelPath::new(link.name()).as_path(), &mut passed);
+    let inside = passed.iter().chain([&at]).filter_map(|path| path.strip_prefix(&disk.root).ok());
+    inside.map(|path| RelPath::new(path.as_os_str().as_bytes())).collect()
+}
+
+fn resolve(at: &mut PathBuf, path: &Path, passed: &mut Vec<PathBuf>) {
+    for part in path.components().filter(|part| *part != Component::CurDir) {
+        let next = at.join(part);
+        match next.read_link() {
+            _ if part == Component::ParentDir => _ = at.pop(),
+            Ok(target) if passed.len() < MAX_LINKS => {
+                passed.push(next);
+                resolve(at, &target, passed);
+            }
+            _ => *at = next,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_wait_for_linked_rules_until_they_arrive() {
+        let action = |path: &str, side| Action { path: path.into(), step: Step::Copy(side) };
+        let [rules, inside, outside] =
+            [action("d/e/rules", Side::Local), action("d/key", Side::Remote), action("key", Side::Remote)];
+        let (mut sources, mut scope) = (Sources::default(), Scope::default());
+        let mut round = |scope: &Scope, mut actions: Vec<Action>| {
+            sources.scanned(scope, Links::from([("d".into(), vec!["d/e/rules".into()])]));
+            sources.postpone_transfers(&mut actions);
+            actions
+        };
+        assert_eq!(round(&scope, vec![rules.clone(), inside.clone(), outside.clone()]), [rules, outside]);
+        assert_eq!(round(&scope, vec![inside.clone()]), [], "the download has failed");
+        scope.add_everything();
+        assert_eq!(round(&scope, vec![inside.clone()]), [inside]);
+    }
+}

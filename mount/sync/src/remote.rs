@@ -1,0 +1,297 @@
+//! The remote namespaces of a folder: that of its root, and each share that a link below the root leads to.
+
+mod keys;
+mod links;
+pub mod search;
+
+use crate::events::{Events, follow_feed};
+use crate::model::policy::is_reserved;
+use crate::model::{Busy, Node, RelPath};
+use crate::state::{Note, Pairing, State};
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use keys::ShareKeys;
+use kfs_client::Client;
+use kfs_engines::history::renames::path_of;
+use kfs_engines::remote::place::{Place, is_visible, link_target, locate, share_path};
+use kfs_engines::remote::session::Session;
+use kfs_engines::remote::{Remote, Tree, join, names};
+use kfs_engines::transfer::upload::{Overwrite, Uploader};
+use links::Links;
+use proto::chunk::CHUNK_BYTES;
+use proto::message::{Attr, FileKind, Op, ShareInfo, View};
+use proto::{Ino, Name, NamespaceId};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::task::JoinSet;
+
+pub struct Namespace {
+    pub client: Client,
+    pub tree: Tree,
+    pub uploader: Uploader,
+    pub is_read_only: bool,
+    /// The tasks that follow remote changes. They end when the namespace is dropped.
+    tasks: JoinSet<()>,
+}
+
+pub struct Namespaces {
+    pub top: Namespace,
+    pub links: Links,
+    keys: ShareKeys,
+    shares: BTreeMap<NamespaceId, Namespace>,
+    /// Each share is synced at one path only. Otherwise, deleting its second local copy would delete both.
+    entrances: BTreeMap<NamespaceId, RelPath>,
+    has_new_entrance: bool,
+    /// The user's shares, as last requested.
+    visible: Vec<ShareInfo>,
+    remote_root: OsString,
+    tag: String,
+    /// `None` if sync follows no changes.
+    events: Option<Arc<Events>>,
+}
+
+pub enum Entrance {
+    Open {
+        root: Box<Attr>,
+        /// Changes before now have produced no events for this path.
+        is_new: bool,
+    },
+    Closed(&'static str),
+    /// The user is a member, but the share's key has changed or cannot be decrypted.
+    Locked(anyhow::Error),
+}
+
+impl Namespaces {
+    /// Starts to follow the feed, so it must precede the first scan.
+    pub async fn open(
+        remote: &Remote,
+        pairing: &Pairing,
+        is_init: bool,
+        state: &mut State,
+        events: Option<Arc<Events>>,
+    ) -> Result<Namespaces> {
+        let mut keys = ShareKeys::load(state)?;
+        keys.check_root(&remote.client, is_init)?;
+        let mut top = Namespace::new(Tree::clone(remote), &pairing.tag);
+        if let Some(events) = events.clone() {
+            top.follow(remote.feed_path(&pairing.remote)?, RelPath::default(), &events).await?;
+            let mut changes = remote.client.home().share_changes();
+            top.tasks.spawn(async move {
+                while changes.changed().await.is_ok() {
+                    events.push(|queue| queue.scope.add_everything());
+                }
+            });
+        }
+        Ok(Namespaces {
+            top,
+            links: Links::load(state)?,
+            keys,
+            shares: BTreeMap::new(),
+            entrances: state.load(Note::Entrances)?,
+            has_new_entrance: false,
+            visible: Vec::new(),
+            remote_root: pairing.remote.clone(),
+            tag: pairing.tag.clone(),
+            events,
+        })
+    }
+
+    /// The namespace of an inode from the current scan.
+    pub fn of(&self, ino: Ino) -> &Namespace {
+        self.shares.get(&ino.namespace()).unwrap_or(&self.top)
+    }
+
+    pub fn shares(&self) -> impl Iterator<Item = &Namespace> {
+        self.shares.values()
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Namespace> {
+        std::iter::once(&self.top).chain(self.shares.values())
+    }
+
+    /// Updates the user's roles, and leaves the shares that are no longer accessible. No scan may be in use.
+    pub async fn refresh(&mut self) -> Result<()> {
+        self.visible.clear();
+        if self.all().any(|namespace| namespace.client.namespace().is_share()) {
+            self.list_shares().await?;
+        }
+        let role = |id: NamespaceId| self.visible.iter().find(|share| share.namespace == id)?.role;
+        self.shares.retain(|id, _| role(*id).is_some());
+        for namespace in self.shares.values_mut().chain([&mut self.top]) {
+            namespace.is_read_only = role(namespace.client.namespace()).is_some_and(|role| !role.can_write());
+        }
+        Ok(())
+    }
+
+    /// Follows the link at `path`, which has this target.
+    pub async fn enter(&mut self, path: &RelPath, target: &[u8]) -> Result<Entrance> {
+        let find = |shares: &[ShareInfo]| shares.iter().find(|share| link_target(share) == target).cloned();
+        if find(&self.visible).is_none() {
+            self.list_shares().await?;
+        }
+        let Some(share) = find(&self.visible) else {
+            return Ok(Entrance::Closed(
+                "its share was deleted, or you are not a member; move any local copy out of this folder, then remove \
+                 the link with `kfs rm`",
+            ));
+        };
+        let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
+        if self.has_other_link(id, path).await? {
+            return Ok(Entrance::Closed(
+                "another link in this folder leads to the same share; remove one with `kfs rm`",
+            ));
+        }
+        let is_new = known != Some(path) || !self.shares.contains_key(&id);
+        if is_new {
+            if let Err(error) = self.top.client.home().share_keys(&share) {
+                return Ok(Entrance::Locked(error.into()));
+            }
+            let mut namespace = Namespace::new(self.top.tree.in_share(id, 0).await?, &self.tag);
+            if let Err(error) = self.keys.check(&namespace.client) {
+                return Ok(Entrance::Locked(error));
+            }
+            namespace.is_read_only = share.role.is_some_and(|role| !role.can_write());
+            if let Some(events) = &self.events {
+                namespace.follow(Bytes::new(), path.clone(), events).await?;
+            }
+            self.shares.insert(id, namespace);
+            self.has_new_entrance |= self.entrances.insert(id, path.clone()).as_ref() != Some(path);
+        }
+        Ok(Entrance::Open { root: Box::new(self.shares[&id].stat(path, Ino::root(id)).await?), is_new })
+    }
+
+    /// Puts the folder's link to a share into this remote directory, under this name.
+    pub async fn relink(&self, id: NamespaceId, place: (Ino, Name)) -> Result<()> {
+        let mut shares = self.top.client.home().shares().await?;
+        shares.retain(is_visible);
+        let share = shares.iter().find(|share| share.namespace == id).context(
+            "it is the copy of a share that was deleted, or of which you are not a member; move its files to another directory, and delete it",
+        )?;
+        let Namespace { tree, uploader, .. } = &self.top;
+        let root = tree.resolve(&self.remote_root).await?.ino;
+        if let Some(other) = search::path_in(self, root, self.links.link_to(Ino::root(id))).await? {
+            let other = join(&self.remote_root, other.as_path().as_os_str());
+            uploader.rename(tree.parent(&other).await?, place, Overwrite::Never).await?;
+        } else {
+            uploader.create(place, FileKind::Symlink, 0o777, Some(&link_target(share))).await?;
+        }
+        Ok(())
+    }
+
+    /// A new path of the folder's remote directory, if only a directory above it or its share's link was renamed.
+    pub async fn moved_root(&self, root: Ino) -> Result<Option<OsString>> {
+        let (top, old) = (&self.top.tree, Path::new(&self.remote_root));
+        if root.namespace() == top.root.namespace() {
+            let new = search::path_in(self, top.root, root).await?.filter(|new| {
+                new.as_path().file_name() == old.file_name() && !new.ancestry().any(|it| is_reserved(it.name()))
+            });
+            let start = top.root_path(old.as_os_str())?;
+            return Ok(new.map(|new| join(&start, new.as_path().as_os_str())));
+        }
+        let shares = self.top.client.home().shares().await?;
+        let share = shares.iter().find(|share| share.namespace == root.namespace() && is_visible(share));
+        let Some(share) = share else { return Ok(None) };
+        let tree = top.in_share(share.namespace, 0).await?;
+        let Some(attr) = tree.linked_inode(old.as_os_str(), root).await? else { return Ok(None) };
+        let Some(inner) = path_of(&tree, "/".as_ref(), attr).await? else { return Ok(None) };
+        let inner = Path::new(&inner).strip_prefix("/")?;
+        let Some(parent) = old.ancestors().nth(inner.iter().count() + 1).filter(|_| old.ends_with(inner)) else {
+            return Ok(None);
+        };
+        // This path does not depend on any link.
+        let new = PathBuf::from_iter(Path::new(OsStr::from_bytes(&share_path(share))).iter().chain(inner));
+        Ok((new != old && top.find(parent.as_os_str()).await?.is_none()).then(|| new.into()))
+    }
+
+    /// Looks a path up without a scan.
+    pub async fn find(&self, path: &RelPath) -> Result<Option<(Namespace, Node)>> {
+        let path = join(&self.remote_root, path.as_path().as_os_str());
+        let tree = match self.top.client.namespace().is_share() {
+            true => self.top.tree.clone(),
+            false => self.top.tree.enter(&path).await?,
+        };
+        let found = tree.find(&path).await?;
+        Ok(found.map(|attr| (Namespace::new(tree, &self.tag), Node::remote(&attr))))
+    }
+
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        if self.has_new_entrance {
+            state.store(Note::Entrances, &self.entrances)?;
+            self.has_new_entrance = false;
+        }
+        self.keys.save(state)?;
+        self.links.save(state)
+    }
+
+    /// Removes the temporary files of interrupted uploads.
+    pub async fn clean_up(&self) {
+        for namespace in self.all() {
+            namespace.uploader.temporaries.clean_up().await;
+        }
+    }
+
+    async fn has_other_link(&self, id: NamespaceId, path: &RelPath) -> Result<bool> {
+        let Some(other) = self.entrances.get(&id).filter(|known| *known != path) else { return Ok(false) };
+        let names = names(&join(&self.remote_root, other.as_path().as_os_str()))?;
+        let place = locate(&self.top.tree.session, &names, &self.visible).await?;
+        Ok(matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()))
+    }
+
+    /// The directory that a share was made from. `None` if the last list of shares lacks it.
+    pub fn origin_of(&self, id: NamespaceId) -> Option<Ino> {
+        self.visible.iter().find(|share| share.namespace == id).map(|share| share.origin)
+    }
+
+    pub async fn list_shares(&mut self) -> Result<()> {
+        self.visible = self.top.client.home().shares().await?;
+        self.visible.retain(is_visible);
+        Ok(())
+    }
+}
+
+impl Namespace {
+    fn new(tree: Tree, tag: &str) -> Namespace {
+        let Session::Direct(client) = tree.session.clone() else { unreachable!("sync has its own login") };
+        let (uploader, is_read_only) = (Uploader::tagged(client.clone(), tag), !client.role().can_write());
+        Namespace { client, tree, uploader, is_read_only, tasks: JoinSet::new() }
+    }
+
+    pub async fn stat(&self, path: &RelPath, ino: Ino) -> Result<Attr> {
+        Ok(self.tree.entry(path.as_path().as_os_str(), Op::View(View::Getattr { ino })).await?)
+    }
+
+    /// Passes a scanned file's chunk-sized blocks, or a symlink's target, to `sink`.
+    pub async fn read_blocks(&self, path: &RelPath, node: Node, mut sink: impl FnMut(&[u8])) -> Result<()> {
+        if node.kind == FileKind::Symlink {
+            sink(&self.tree.readlink(node.ino()).await?);
+            return Ok(());
+        }
+        let (mut buffer, mut start) = (Vec::new(), 0);
+        let mut append = |offset: u64, bytes: &[u8]| {
+            ensure!(offset >= start && offset + bytes.len() as u64 <= node.size, Busy::Changed);
+            while offset - start >= CHUNK_BYTES as u64 {
+                buffer.resize(buffer.len().max(CHUNK_BYTES), 0);
+                sink(buffer.drain(..CHUNK_BYTES).as_slice());
+                start += CHUNK_BYTES as u64;
+            }
+            buffer.resize((offset - start) as usize, 0);
+            buffer.extend_from_slice(bytes);
+            Ok(())
+        };
+        self.tree.read_file(path.as_path().as_os_str(), &self.stat(path, node.ino()).await?, &mut append).await?;
+        append(node.size, &[])?;
+        buffer.chunks(CHUNK_BYTES).for_each(sink);
+        Ok(())
+    }
+
+    async fn follow(&mut self, root: Bytes, local: RelPath, events: &Arc<Events>) -> Result<()> {
+        let (cursor, _) = self.client.feed_head().await?;
+        // The feed announces whatever a mount has not sent yet, so scans need not interrupt it.
+        self.client.skip_recalls();
+        self.tasks.spawn(follow_feed(self.client.clone(), root, local, cursor, Arc::clone(events)));
+        Ok(())
+    }
+}
