@@ -90,7 +90,7 @@ groups:
         annotations:
           summary: "Programs on {{ $labels.instance }} get {{ $labels.errno }}. Run kfs status there."
       - alert: KfsSyncIncomplete
-        expr: kfs_sync_blocked == 1 or kfs_sync_paths{state=~"error|held_deletion"} > 0
+        expr: kfs_sync_blocked == 1 or kfs_sync_questions > 0 or kfs_sync_paths{state=~"error|held_deletion"} > 0
         for: 30m
         labels: { severity: warning }
         annotations:

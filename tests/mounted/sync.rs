@@ -13,13 +13,14 @@ mod safety;
 mod shares;
 mod small;
 mod watch;
+mod week;
 
 use crate::shared;
 use harness::cluster::Invocation;
 use harness::tree::{self, Random};
 use harness::{Cluster, Process, Scratch, run, sh};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -54,8 +55,9 @@ impl User {
     fn kfs(&self, words: &str) -> Invocation {
         let mut command = std::process::Command::new(&self.program);
         command.args(words.split(' ')).current_dir(self.home.path()).env("KFS_CONFIG", &self.config);
+        command.env("KFS_SYNC_NOTIFY", "none");
         // A paired folder remembers the credential.
-        if words.contains("--init") || !words.starts_with("sync") && !words.starts_with("status") {
+        if words.contains("--init") || !["sync", "status", "flush"].iter().any(|name| words.starts_with(name)) {
             command.args(["--credential", "cred"]);
         }
         command.into()
@@ -186,7 +188,7 @@ fn a_conflict_or_deletion_of_an_ignore_file_publishes_nothing() {
     user.pair(&["a", "b", "a"]);
     assert_eq!(user.sh("cat a/p/.kfsignore; test ! -e a/p/.env; rm -r a/p"), "*.o\n.env\n");
     user.sync(&["a", "b"]);
-    assert_eq!(user.kfs("ls /s/p").finish().unwrap().text(), ".kfsignore\n");
+    assert_eq!(user.output("ls /s") + &user.sh("ls -A b/p"), "other\n.env\n.kfsignore\n");
 }
 
 #[test]

@@ -5,6 +5,7 @@ use indicatif::BinaryBytes;
 use kfs_client::connect::{Access, Login};
 use kfs_client::{Client, ConnectError, JournalConfig};
 use kfs_sys::attach;
+use kfs_sys::text::{quoted, shown};
 use proto::config::Config;
 use proto::log::kafka::{acl, doctor};
 use proto::print::report::Report;
@@ -43,7 +44,26 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         disks(&config, &mut report);
         cluster(&config, &mut report);
     }
+    synced_folders(&mut report);
     Ok(report.finish(args.json)?)
+}
+
+fn synced_folders(report: &mut Report) {
+    for (dir, status) in super::sync::folders::reports() {
+        let (name, fix) = (shown(&dir), format!("see `kfs status {}`", quoted(&dir)));
+        match status {
+            Ok(status) if !status.questions.is_empty() => {
+                for question in status.questions {
+                    report.warning("sync", format!("{name} has a question about {}", question.summary()), &fix);
+                }
+            }
+            Ok(status) if status.problem.is_some() || status.errors.count > 0 || status.held_deletions > 0 => {
+                report.warning("sync", format!("{name} is not up to date"), fix);
+            }
+            Ok(_) => report.ok("sync", format!("{name} has no questions or errors")),
+            Err(error) => report.warning("sync", format!("{error:#}"), fix),
+        }
+    }
 }
 
 fn disks(config: &Config, report: &mut Report) {

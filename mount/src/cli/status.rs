@@ -26,7 +26,10 @@ pub(super) struct StatusArgs {
     /// Print one line of JSON per mount.
     #[arg(long)]
     json: bool,
-    /// A mount or a synced folder, or a path in one [default: all your mounts].
+    /// With --json and no path, also print one line per synced folder.
+    #[arg(long, requires = "json", conflicts_with = "dir")]
+    folders: bool,
+    /// A mount or a synced folder, or a path in one [default: all your mounts and synced folders].
     dir: Option<PathBuf>,
 }
 
@@ -52,6 +55,16 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         },
         None => control::connect_all(),
     };
+    // Scripts expect a mount in each line of JSON.
+    if args.dir.is_none() && (!args.json || args.folders) {
+        for (_, report) in super::sync::folders::reports() {
+            match report {
+                Ok(report) if args.json => outln!("{}", serde_json::to_string(&report)?)?,
+                Ok(report) => outln!("{}", report.headline())?,
+                Err(error) => proto::errln!("kfs: {error:#}"),
+            }
+        }
+    }
     let unresponsive = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
     if connections.is_empty() && unresponsive.is_empty() && waiting.is_empty() && !args.json {
         outln!("no kfs mount of yours is running")?;

@@ -1,5 +1,8 @@
 //! `kfs sync`.
 
+mod desktop;
+pub(super) mod folders;
+
 use super::terminal::Terminal;
 use crate::location::spelling::{self, Intent};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -51,6 +54,9 @@ pub(super) struct SyncArgs {
     revert: bool,
     #[command(flatten)]
     choices: ChoiceArgs,
+    /// Run this program with a title and a text for each question of a running sync, or `none`.
+    #[arg(long, value_name = "PROGRAM", env = "KFS_SYNC_NOTIFY", default_value = desktop::DEFAULT_PROGRAM)]
+    notify: OsString,
     /// Serve Prometheus metrics on PORT (loopback) or IP:PORT.
     #[arg(long, value_name = "ADDRESS", env = "KFS_SYNC_METRICS", value_parser = proto::metrics::parse_address)]
     metrics: Option<std::net::SocketAddr>,
@@ -75,6 +81,9 @@ struct ChoiceArgs {
     /// End --send-only or --receive-only.
     #[arg(long, group = "direction")]
     two_way: bool,
+    /// Obey .gitignore files too, on every machine. It creates DIR/.kfsignore-git; delete that file to end it.
+    #[arg(long)]
+    gitignore: bool,
     /// Limit each direction to RATE bytes per second, like 500K or 2M; 0 is no limit. DIR remembers it.
     #[arg(long, value_name = "RATE")]
     bwlimit: Option<Rate>,
@@ -152,6 +161,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         init: args.init.clone(),
         once: args.once,
         dry_run: args.dry_run,
+        gitignore: args.choices.gitignore,
         requests,
         own_files,
         config_files: config.files.clone(),
@@ -179,6 +189,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         };
         if options.keeps_running() {
             status::relay::enable(&monitor, remote.client.clone());
+            tokio::spawn(desktop::announce_questions(args.notify.clone(), dir.clone(), monitor.clone()));
         }
         let mut syncer = None;
         let work = async {
@@ -190,6 +201,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
                 let result = if args.dry_run {
                     started.dry_run(|line| Ok(proto::outln!("{line}")?)).await
                 } else {
+                    folders::register(&dir);
                     started.run().await
                 };
                 if !result.as_ref().is_err_and(|error| error.is::<RootShared>()) {

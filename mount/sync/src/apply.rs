@@ -8,8 +8,7 @@ pub mod transfers;
 mod unclosed;
 mod unsent;
 
-use crate::local::disk::{self, Staged};
-use crate::local::{Disk, conflict};
+use crate::local::{Disk, Staged, conflict, disk};
 use crate::model::{Base, Busy, Content, FileId, Item, Items, Node, RelPath, Side, Sides, Stamp};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;

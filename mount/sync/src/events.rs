@@ -1,18 +1,15 @@
 //! Collects the paths that inotify and the change feed name. Events only say where to scan.
 
-pub mod departures;
-pub mod freshness;
-pub mod retry;
+mod departures;
+mod freshness;
+mod retry;
 mod waiters;
-pub mod watcher;
+mod watcher;
 
-pub use waiters::{Verdict, Waiters};
+pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
 
-use crate::model::policy::is_reserved;
-use crate::model::{RelPath, Scope};
+use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;
-use departures::Departures;
-use freshness::{DirRename, FeedEvents};
 use kfs_client::{CallError, Client, ExtensionError};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
 use proto::NamespaceId;
@@ -68,11 +65,11 @@ impl Events {
     }
 
     pub fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue)
     }
 
     pub(crate) fn departures(&self) -> MutexGuard<'_, Departures> {
-        self.departures.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.departures)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -104,7 +101,9 @@ impl Events {
 
     /// `paths` are those of the change that are in the folder, its source first.
     fn changed_remotely(&self, feed: NamespaceId, change: &Change, paths: &[RelPath]) {
-        let add = if change.kind == ChangeKind::Attributes { Scope::add_entry } else { Scope::add_tree };
+        // Another machine touches the root when its user has confirmed a deletion.
+        let is_entry = change.kind == ChangeKind::Attributes && !paths.iter().any(RelPath::is_root);
+        let add = if is_entry { Scope::add_entry } else { Scope::add_tree };
         self.push(|queue| {
             paths.iter().for_each(|path| add(&mut queue.scope, path.clone()));
             match paths {
@@ -114,6 +113,21 @@ impl Events {
                 _ => paths.iter().for_each(|path| queue.feed.add_change(path.clone())),
             }
         });
+    }
+}
+
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs `chore` whenever it is `due`, until `work` ends.
+pub async fn repeat_during<T>(work: impl Future<Output = T>, due: impl Fn() -> Instant, chore: impl Fn()) -> T {
+    let mut work = Box::pin(work);
+    loop {
+        match tokio::time::timeout_at(due(), &mut work).await {
+            Ok(result) => return result,
+            Err(_) => chore(),
+        }
     }
 }
 

@@ -5,6 +5,10 @@ pub mod disk;
 pub mod git;
 pub mod modes;
 pub mod rules;
+pub mod side_file;
 pub mod trash;
+mod walk;
 
-pub use disk::{Disk, is_mountpoint, stat};
+pub use disk::{Disk, Staged, hash_blocks, is_mountpoint, is_open_for_writing, stat};
+pub use rules::{Patterns, RuleFile, Rules, Syntax};
+pub use walk::Walk;

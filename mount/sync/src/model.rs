@@ -6,8 +6,8 @@ mod errors;
 pub mod host;
 mod node;
 mod path;
-pub mod policy;
+mod policy;
 mod questions;
 mod sketch;
 
-pub use {choices::*, errors::*, node::*, path::*, questions::*, sketch::*};
+pub use {choices::*, errors::*, node::*, path::*, policy::*, questions::*, sketch::*};

@@ -9,7 +9,6 @@ pub mod renames;
 mod tests;
 
 use crate::model::{Base, Item, Items, Node, RelPath, Side, Sides, Skip, Stamp};
-use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
@@ -20,6 +19,8 @@ pub struct Plan {
     pub deferred: BTreeSet<RelPath>,
     /// Changes that are not copied, because the other side is frozen.
     pub differences: Vec<RelPath>,
+    /// The paths that one side has deleted, and that the other keeps for the sake of ignored files.
+    pub kept: Vec<RelPath>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +62,8 @@ pub enum Step {
 enum Fate {
     #[default]
     Gone,
+    /// Only ignored files and their rules remain. They stay where they are.
+    Kept,
     Undecided,
     Stays,
 }
@@ -74,29 +77,21 @@ pub fn plan(items: &Items) -> Plan {
         .flat_map(|rename| rename.path.parent().ancestry())
         .collect();
     let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
-    let (mut blocked, mut differences) = (BTreeSet::new(), Vec::new());
-    let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
-    let above_ignored = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
+    let (mut blocked, mut differences, mut kept) = (BTreeSet::new(), Vec::new(), Vec::new());
     for (path, item) in items.iter().rev() {
         let below = fates.remove(path).unwrap_or_default();
         let is_deferred = path.is_within_any(&deferred) && !rename_parents.contains(path);
         let (two_way, fate) = match decide(item, below) {
             _ if is_deferred => (None, Fate::Undecided),
             (Some(Step::Delete(Side::Remote)), fate) if item.is_elsewhere => (None, fate.max(Fate::Undecided)),
-            // The rules are still of use here. A link could return without its target.
-            (Some(Step::Delete(Side::Local)), Fate::Gone)
-                if path.is_ignore_file()
-                    && item.now.local.is_some_and(|node| node.kind == FileKind::File)
-                    && above_ignored.contains(&path.parent()) =>
-            {
-                (Some(Step::Copy(Side::Remote)), Fate::Stays)
-            }
+            (Some(Step::Delete(Side::Local)), Fate::Gone) if item.covers_files => (None, Fate::Kept),
             decided => decided,
         };
         let (step, fate) = two_way.clone().map_or((None, fate), |step| one_way::restrict(item, step, fate, below));
         if two_way.is_some() && step.is_none() {
             differences.push(path.clone());
         }
+        kept.extend((fate == Fate::Kept && item.skip.is_none()).then(|| path.clone()));
         if item.has_two_kinds() {
             blocked.insert(path.clone());
         }
@@ -104,17 +99,23 @@ pub fn plan(items: &Items) -> Plan {
         let parent = fates.entry(path.parent()).or_default();
         *parent = fate.max(*parent);
     }
+    // A deleted directory that returns needs its rules on the other machines too.
+    let returning = actions.iter().filter(|action| action.step == Step::Mkdir(Side::Remote));
+    let returning = BTreeSet::from_iter(returning.map(|action| action.path.clone()));
+    let rules = kept.extract_if(.., |path| items[path].covers_files && returning.contains(&path.parent()));
+    actions.extend(rules.map(|path| Action { path, step: Step::Copy(Side::Remote) }));
     // Nothing can be created below a name that is still a file on one side.
     let creates = |step: &Step| matches!(step, Step::Mkdir(_) | Step::Copy(_));
     actions.retain(|action| !creates(&action.step) || !action.path.is_within_any(&blocked));
     actions.reverse();
     actions.sort_by_cached_key(Action::stage);
-    Plan { actions, deferred, differences }
+    Plan { actions, deferred, differences, kept }
 }
 
 fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
-    if item.skip.is_some() {
-        return ((!item.keeps_base() && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
+    if let Some(skip) = item.skip {
+        let fate = if matches!(skip, Skip::Ignored | Skip::Withheld) { Fate::Kept } else { Fate::Stays };
+        return ((!item.keeps_base() && item.base.is_some()).then_some(Step::Forget), fate);
     }
     let (side, node) = match (item.now.local, item.now.remote) {
         (None, None) => return (item.base.as_ref().map(|_| Step::Forget), Fate::Gone),
@@ -124,7 +125,7 @@ fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
     };
     match below {
         Fate::Gone if item.is_unchanged(side) => (Some(Step::Delete(side)), below),
-        Fate::Undecided if item.is_unchanged(side) => (None, below),
+        Fate::Kept | Fate::Undecided if item.is_unchanged(side) => (None, below),
         _ if node.is_dir() => (Some(Step::Mkdir(side.other())), Fate::Stays),
         _ => (Some(Step::Copy(side.other())), Fate::Stays),
     }
@@ -162,11 +163,14 @@ impl Action {
     pub fn stage(&self) -> (u8, usize) {
         match self.step {
             Step::Forget | Step::Record | Step::Attributes { .. } => (0, 0),
-            Step::Delete(_) => (1, usize::MAX - self.path.depth()),
+            Step::Delete(Side::Local) => (1, usize::MAX - self.path.depth()),
             Step::Mkdir(_) => (2, self.path.depth()),
             Step::Rename { .. } | Step::Vacate(_) => (3, 0),
-            Step::MoveAside => (4, 0),
-            Step::Copy(_) | Step::Compare => (5, 0),
+            Step::Copy(_) | Step::Compare => (4, 0),
+            // An upload may be the deleted file in another form, such as an archive.
+            Step::Delete(Side::Remote) => (5, usize::MAX - self.path.depth()),
+            // The steps below the path still need its old name.
+            Step::MoveAside => (6, 0),
         }
     }
 

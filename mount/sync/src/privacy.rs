@@ -1,11 +1,13 @@
 //! Keeps ignored files and secrets on this machine, also after their rules have changed.
 
 mod copies;
-pub mod exposed;
+mod exposed;
 mod ignored;
-pub mod lookout;
-pub mod memory;
+mod lookout;
+mod memory;
 pub mod pauses;
-pub mod secrets;
-pub mod sources;
-pub mod withheld;
+mod secrets;
+mod sources;
+mod withheld;
+
+pub use {exposed::*, lookout::*, memory::*, secrets::*, sources::*, withheld::*};

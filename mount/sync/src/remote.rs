@@ -5,8 +5,7 @@ mod links;
 pub mod search;
 
 use crate::events::{Events, follow_feed};
-use crate::model::policy::is_reserved;
-use crate::model::{Busy, Node, RelPath};
+use crate::model::{Busy, Node, RelPath, is_reserved};
 use crate::state::{Note, Pairing, State};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;

@@ -8,21 +8,15 @@ pub mod relocated;
 mod remote;
 pub mod survey;
 
-use crate::events::freshness::Freshness;
-use crate::events::watcher::LocalWatcher;
+use crate::events::{Freshness, LocalWatcher};
 use crate::local::conflict::is_conflict_copy;
-use crate::local::disk::{hash_blocks, is_open_for_writing};
-use crate::local::rules::{RuleFile, Rules};
-use crate::local::{Disk, is_mountpoint, modes, stat};
-use crate::model::policy::{SPECIAL_FILE, is_reserved};
+use crate::local::{Disk, RuleFile, Rules, hash_blocks, is_mountpoint, is_open_for_writing, modes, stat};
 use crate::model::{
-    Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, RelPath, Scope, Side, Sketch, Skip, Stamp,
+    Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope, Side, Sketch, Skip,
+    Stamp, is_reserved,
 };
 use crate::plan::renames;
-use crate::privacy::memory::{Layer, Visit};
-use crate::privacy::secrets::own_file_reason;
-use crate::privacy::sources::{self, Links, Sources};
-use crate::privacy::withheld::{Cause, Withheld, withheld_reason};
+use crate::privacy::{Cause, Layer, Links, Sources, Visit, Withheld, follow_links, own_file_reason, withheld_reason};
 use crate::remote::{Entrance, Namespaces};
 use crate::state::{Pairing, Snapshot, Update};
 use anyhow::{Result, anyhow};
@@ -64,9 +58,10 @@ pub struct Scan {
     pub items: Items,
     pub errors: Vec<(RelPath, anyhow::Error)>,
     /// Excluded paths that the user has not ignored, with the reason.
-    pub skipped: BTreeMap<RelPath, &'static str>,
+    pub skipped: BTreeMap<RelPath, Reason>,
     pub conflicts: Vec<RelPath>,
     pub links: Links,
+    pub git_dirs: BTreeSet<RelPath>,
     /// Directories that were moved or deleted while the scan listed them.
     pub raced: BTreeSet<RelPath>,
     /// Changes of the base that need no action.
@@ -289,7 +284,7 @@ impl Scanner<'_> {
             Entrance::Closed(reason) if entry.item.now.local.is_some() => {
                 self.found.errors.push((path.clone(), anyhow!(reason)))
             }
-            Entrance::Closed(reason) => _ = self.found.skipped.insert(path.clone(), reason),
+            Entrance::Closed(reason) => _ = self.found.skipped.insert(path.clone(), reason.into()),
         }
         entry.item.skip = Some(Skip::LostShare);
         if let Some(link) = entry.item.now.remote
@@ -309,7 +304,7 @@ impl Scanner<'_> {
         let mut listed = self.list_local(dir, &mut entries).map_err(anyhow::Error::from);
         if let Some((_, id)) = dir.local {
             let errors = self.found.errors.len();
-            let own_file = if listed.is_ok() { self.read_rules(dir, id) } else { None };
+            let own_files = if listed.is_ok() { self.read_rules(dir, id) } else { Vec::new() };
             // If the directory was moved or replaced meanwhile, the entries and rules may not be its own.
             if !stat(&self.disk.join(&dir.path)).is_ok_and(|now| now.id == id) {
                 self.found.errors.truncate(errors);
@@ -318,7 +313,7 @@ impl Scanner<'_> {
             }
             if listed.is_ok() && !dir.is_paused {
                 let visit =
-                    Visit { disk: self.disk, base: self.base, path: &dir.path, id, rules: &dir.rules, own_file };
+                    Visit { disk: self.disk, base: self.base, path: &dir.path, id, rules: &dir.rules, own_files };
                 let scanned = entries.iter().filter_map(|(path, entry)| Some((path.clone(), entry.item.now.local?)));
                 let uncovered = self.withheld.memory.visit(&visit, &mut dir.layers, scanned);
                 listed =
@@ -347,18 +342,23 @@ impl Scanner<'_> {
         Ok(entries)
     }
 
-    fn read_rules(&mut self, dir: &mut Dir, id: FileId) -> Option<RuleFile> {
-        let file = dir.path.join(IGNORE_FILE.as_bytes());
-        if self.disk.join(&file).is_symlink() {
-            self.found.links.insert(dir.path.clone(), sources::follow(self.disk, &file));
+    fn read_rules(&mut self, dir: &mut Dir, id: FileId) -> Vec<(RelPath, RuleFile)> {
+        let (link, obeyed_git, mut intact) = (dir.path.join(IGNORE_FILE.as_bytes()), dir.rules.obeys_git, Vec::new());
+        if self.disk.join(&link).is_symlink() {
+            self.found.links.insert(dir.path.clone(), follow_links(self.disk, &link));
         }
-        let check = |own: RuleFile| self.withheld.memory.check_intact(&dir.path, id, &own).map(|()| own);
-        dir.rules.enter(self.disk, &dir.path).and_then(|own| own.map(check).transpose()).unwrap_or_else(|error| {
-            self.found.invalid_rules.extend(sources::follow(self.disk, &file).pop());
-            self.found.errors.push((file, error.context("its directory is not synced until this is fixed")));
-            dir.is_paused = true;
-            None
-        })
+        for (path, file) in dir.rules.enter(self.disk, &dir.path) {
+            match file.and_then(|file| self.withheld.memory.check_intact(self.disk, &path, id, &file).map(|()| file)) {
+                Ok(file) => intact.push((path, file)),
+                Err(error) => {
+                    self.found.invalid_rules.extend(follow_links(self.disk, &path).pop());
+                    self.found.errors.push((path, error.context("its directory is not synced until this is fixed")));
+                    dir.is_paused = true;
+                }
+            }
+        }
+        self.found.git_dirs.extend((dir.rules.obeys_git && !obeyed_git).then(|| dir.path.clone()));
+        intact
     }
 
     fn list_local(&mut self, dir: &Dir, entries: &mut Entries) -> io::Result<()> {
@@ -478,7 +478,7 @@ impl Scanner<'_> {
             self.found.skipped.extend((skip == Some(Skip::Withheld)).then(|| (path.clone(), reason())));
             item.skip = skip;
         } else if unsupported.is_some() || is_reserved(path.name()) {
-            self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason)));
+            self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason.into())));
             item.skip = Some(Skip::Excluded);
         } else {
             let error = error.or_else(|| self.apply_acls(path, &mut item, remote_mode).err());
@@ -504,6 +504,7 @@ impl Scanner<'_> {
     fn left_out(&mut self, parent: &Dir, path: &RelPath, item: &Item, is_dir: bool) -> Option<Skip> {
         let has_rules = || {
             self.sources.governed_by(path).next().is_some()
+                || parent.rules.obeys_git && path.may_have_rules()
                 || self.found.links.values().flatten().any(|target| target.is_within(path))
         };
         let is_private_backup = || {

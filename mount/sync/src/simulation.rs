@@ -3,7 +3,6 @@
 //! `tests/README.md` describes the environment variables, and [`checker`] the rules.
 
 mod checker;
-mod cluster;
 mod consent;
 mod damaged;
 mod deltas;
@@ -15,16 +14,14 @@ mod identity;
 mod inotify;
 mod kernel;
 mod laptop;
-mod link;
 mod model;
 mod offline_shares;
-mod private_files;
 mod remote;
 mod script;
 mod share_keys;
 mod shrink;
-mod trace;
-mod tree_commands;
+#[path = "../../../tests/support/simulated/mod.rs"]
+mod simulated;
 mod world;
 
 pub use kernel::current_host;
@@ -33,6 +30,7 @@ use crate::model::host::Fault;
 use checker::Rule;
 use proto::message::Role;
 use script::{Choice, Script, Setup};
+use simulated::{cluster, link, trace, users};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use world::{Outcome, run};

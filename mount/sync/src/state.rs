@@ -1,7 +1,6 @@
 //! Stores the base in redb, keyed so that a directory's entries are adjacent.
 
 mod identity;
-mod ids;
 mod index;
 mod pairing;
 mod stored;
@@ -12,8 +11,7 @@ pub use stored::Stored;
 
 use crate::model::{Base, Hash, Node, Pause, RelPath, Side, Sketch};
 use anyhow::{Context, Result, anyhow};
-use ids::IDS;
-use index::INDEX;
+use index::{IDS, INDEX};
 use kfs_sys::text::shown;
 use proto::message::FeedCursor;
 use proto::{Epoch, Ino, NamespaceId};
@@ -58,12 +56,12 @@ pub struct Meta {
     pub commits: u64,
 }
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Checkpoints {
     /// The last time at which no synced file was missing, as shown by a full scan.
     pub complete_nanos: i64,
-    /// Every save of a synced file before this time is on the server.
-    pub uploaded_nanos: i64,
+    /// Only 0.1.3 uses it.
+    uploaded_nanos: i64,
 }
 
 /// The keys of values that other components store.
@@ -259,15 +257,15 @@ impl Snapshot {
         self.table.get(&key(path)[..])?.map(|row| decode(row.value())).transpose()
     }
 
-    /// See [`index::find`].
+    /// See [`index::by_content`].
     pub fn find(&self, size: u64, fingerprint: Option<Hash>) -> Result<Vec<RelPath>> {
-        index::find(&self.index, size, fingerprint)
+        index::by_content(&self.index, size, fingerprint)
     }
 
     /// Where the base has this node.
     pub fn paths_of(&self, side: Side, node: Node) -> Result<Vec<RelPath>> {
         let mut paths = Vec::new();
-        for path in ids::find(&self.ids, side, node.id.ino)? {
+        for path in index::by_inode(&self.ids, side, node.id.ino)? {
             // No scan may reach a row whose directory has none.
             let is_reachable =
                 path.parent().ancestry().all(|dir| matches!(self.table.get(&key(&dir)[..]), Ok(Some(_))));
@@ -326,8 +324,7 @@ impl Writer<'_> {
         self.table.iter()?.try_for_each(|row| {
             let (key, value) = row?;
             let (path, base) = (path_of(key.value()), decode(value.value())?);
-            ids::update(&mut self.ids, &path, None, Some(&base))?;
-            index::update(&mut self.index, &path, None, Some(&base))
+            index::update([&mut self.ids, &mut self.index], &path, None, Some(&base))
         })
     }
 
@@ -384,8 +381,7 @@ impl Writer<'_> {
             None => self.table.remove(&key(path)[..])?,
         };
         let old = old.map(|row| decode(row.value())).transpose()?;
-        index::update(&mut self.index, path, old.as_deref(), new)?;
-        ids::update(&mut self.ids, path, old.as_deref(), new)?;
+        index::update([&mut self.ids, &mut self.index], path, old.as_deref(), new)?;
         let files = |base: Option<&Base>| u64::from(base.is_some_and(|base| is_counted(path, base)));
         self.meta.files = (self.meta.files + files(new)).saturating_sub(files(old.as_deref()));
         Ok(old)

@@ -6,13 +6,16 @@ pub mod flush;
 pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
+mod questions;
 pub mod relay;
 
-use crate::events::{Events, Request};
+pub use questions::Question;
+
+use crate::events::{Events, Request, lock};
 use crate::local::disk::is_in_mount;
 use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, with_path};
-use crate::privacy::lookout::Lookout;
-use crate::safety::guard::held_message;
+use crate::privacy::Lookout;
+use crate::safety::held_message;
 use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
 use commands::Commands;
@@ -24,12 +27,13 @@ use kfs_engines::transfer::flow::Rate;
 use kfs_sys::text::shown;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Stays after sync exits: other commands trust a pairing only beside it.
@@ -50,6 +54,7 @@ pub struct Report {
     pub files: u64,
     bytes_done: u64,
     bytes_total: u64,
+    pub questions: Vec<Question>,
     pub pending: List,
     pub conflicts: List,
     pub errors: List,
@@ -126,16 +131,21 @@ struct Live {
 
 /// The status as text, or `None` if `dir` is not a synced folder.
 pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
+    let Some(report) = read(dir)? else { return Ok(None) };
+    Ok(Some(if as_json { serde_json::to_string(&report)? } else { report.text() }))
+}
+
+/// The report of the running or the last sync, or `None` if `dir` is not a synced folder.
+pub fn read(dir: &Path) -> Result<Option<Report>> {
     let dir = std::path::absolute(dir)?;
     let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
-    let report = match request(&dir, QUERY) {
+    Ok(Some(match request(&dir, QUERY) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
             Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, speed: None, ..saved(&dir) }
                 .with_pairing(&dir, &pairing)
         }
         report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
-    };
-    Ok(Some(if as_json { serde_json::to_string(&report)? } else { report.text() }))
+    }))
 }
 
 pub fn is_running(dir: &Path) -> bool {
@@ -208,10 +218,14 @@ fn saved(dir: &Path) -> Report {
 }
 
 fn request(dir: &Path, request: u8) -> io::Result<Report> {
+    Ok(serde_json::from_reader(io::BufReader::new(send(dir, request, TIMEOUT)?))?)
+}
+
+/// Connects to the running sync, and sends the first byte of an exchange.
+fn send(dir: &Path, request: u8, timeout: Duration) -> io::Result<UnixStream> {
     let mut stream = with_socket(dir, UnixStream::connect)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(&[request])?;
-    Ok(serde_json::from_reader(io::BufReader::new(stream))?)
+    stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout)))?;
+    stream.write_all(&[request]).map(|()| stream)
 }
 
 /// A socket's path is limited to 107 bytes, so it goes through a descriptor.
@@ -237,7 +251,7 @@ impl Monitor {
     }
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Report) -> T) -> T {
-        change(&mut self.live().report)
+        change(&mut lock(&self.live).report)
     }
 
     /// Logs the problem if it is new.
@@ -249,11 +263,11 @@ impl Monitor {
     }
 
     pub fn set_client(&self, client: Client) {
-        self.live().client = Some(client);
+        lock(&self.live).client = Some(client);
     }
 
     pub fn set_progress(&self, progress: &ProgressBar) {
-        self.live().progress = progress.downgrade();
+        lock(&self.live).progress = progress.downgrade();
     }
 
     /// Leaves the report for when no sync runs. Without it, the status only says so.
@@ -263,7 +277,7 @@ impl Monitor {
     }
 
     pub(super) fn report(&self) -> Report {
-        let live = self.live();
+        let live = lock(&self.live);
         let mut report = Report { kafka: kfs_client::kafka::status(), ..live.report.clone() };
         report.speed = live.client.as_ref().map(Speed::of);
         if let Some(progress) = live.progress.upgrade() {
@@ -274,7 +288,7 @@ impl Monitor {
         if is_offline || report.state != Phase::Syncing {
             report.pending.add(self.events.queue().scope.paths().map(|path| (path, "")));
         }
-        let is_stuck = report.problem.is_some() || report.errors.count > 0 || report.held_deletions > 0;
+        let is_stuck = report.problem.is_some() || report.errors.count > 0 || !report.questions.is_empty();
         report.state = match report.state {
             _ if is_offline => Phase::Offline,
             Phase::Synced if is_stuck => Phase::Incomplete,
@@ -282,10 +296,6 @@ impl Monitor {
             state => state,
         };
         report
-    }
-
-    fn live(&self) -> MutexGuard<'_, Live> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -302,13 +312,13 @@ impl List {
         List { count: holds.len(), items: holds.iter().take(MAX_LISTED).map(line).collect() }
     }
 
-    pub fn with_reasons<'a>(lines: impl Iterator<Item = (&'a RelPath, &'a str)>) -> List {
+    pub fn with_reasons<'a>(lines: impl Iterator<Item = (&'a RelPath, impl Display)>) -> List {
         let mut list = List::default();
         list.add(lines);
         list
     }
 
-    fn add<'a>(&mut self, mut lines: impl Iterator<Item = (&'a RelPath, &'a str)>) {
+    fn add<'a>(&mut self, mut lines: impl Iterator<Item = (&'a RelPath, impl Display)>) {
         while self.items.len() < MAX_LISTED
             && let Some((path, reason)) = lines.next()
         {
@@ -328,7 +338,8 @@ impl Report {
         Report { folder: shown(dir), remote: shown(remote), direction, only, bwlimit: *bwlimit, ..self }
     }
 
-    fn text(&self) -> String {
+    /// The folder, its state and its questions.
+    pub fn headline(&self) -> String {
         let pid = self.pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
         let state = match self.state {
             Phase::Stopped => "not running; `kfs sync` with --dry-run lists the changes since the last run".to_owned(),
@@ -344,6 +355,14 @@ impl Report {
             }
         };
         let mut lines = vec![format!("{} is paired with {}{pid}", self.folder, self.remote), state];
+        lines.extend(self.questions.iter().flat_map(Question::lines));
+        lines.extend((self.held_deletions > 0).then(|| held_message(self.held_deletions)));
+        lines.extend(self.problem.clone());
+        lines.join("\n  ")
+    }
+
+    fn text(&self) -> String {
+        let mut lines = vec![self.headline()];
         match self.direction {
             Direction::TwoWay => {}
             Direction::SendOnly => {
@@ -356,8 +375,7 @@ impl Report {
         lines.extend(self.only.iter().map(|path| format!("only: {path}")));
         lines.extend((self.bwlimit != Rate::default()).then(|| format!("bwlimit: {}", self.bwlimit)));
         let differences = (self.direction != Direction::TwoWay).then_some(("differences", &self.differences));
-        let held = (self.held_deletions > 0).then(|| held_message(self.held_deletions));
-        lines.extend([self.problem.clone(), self.warning.clone(), held].into_iter().flatten());
+        lines.extend(self.warning.clone());
         lines.extend(kfs_client::kafka::status_lines(&self.kafka).map(|line| line.trim_start().to_owned()));
         for (title, list) in [
             ("pending", &self.pending),
@@ -372,8 +390,10 @@ impl Report {
         .chain((self.exposed.count > 0).then_some(("EXPOSED SECRETS", &self.exposed)))
         {
             lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
-            let line =
-                |Line { path, reason }: &Line| format!("  {path}{}{reason}", if reason.is_empty() { "" } else { ": " });
+            let line = |Line { path, reason }: &Line| {
+                let is_shown = reason.is_empty() || self.questions.iter().any(|it| reason.starts_with(&it.reason));
+                if is_shown { format!("  {path}") } else { format!("  {path}: {reason}") }
+            };
             lines.extend(list.items.iter().map(line));
         }
         lines.extend(self.speed.iter().flat_map(|speed| speed.lines(self.bwlimit)));

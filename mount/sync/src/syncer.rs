@@ -8,27 +8,19 @@ pub mod start;
 
 use crate::apply::ledger::{Ledger, RolledBack};
 use crate::apply::transfers::Transfers;
-use crate::events::retry::Retries;
-use crate::events::watcher::LocalWatcher;
-use crate::events::{Queue, Request, Waiters};
+use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::Disk;
-use crate::model::policy::omits_content;
-use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection};
+use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, omits_content};
 use crate::plan::{Action, Plan, plan};
-use crate::privacy::exposed::Exposed;
-use crate::privacy::secrets::Reloader;
+use crate::privacy::{Exposed, Reloader};
 use crate::remote::Namespaces;
-use crate::safety::deletions::{Deletions, doubts};
-use crate::safety::dependencies::Dependencies;
-use crate::safety::differences::Differences;
-use crate::safety::filling::Filling;
-use crate::safety::guard::held_message;
+use crate::safety::{Deletions, Dependencies, Differences, Filling, held_message};
 use crate::scan::moves::unfinished::{self, Unfinished};
 use crate::scan::relocated;
 use crate::scan::survey::{Findings, Survey};
 use crate::state::{Merge, Pairing, State, Update};
 use crate::status::growing::Growing;
-use crate::status::{List, MAX_LISTED, Monitor, Phase, flush};
+use crate::status::{List, MAX_LISTED, Monitor, Phase, Question, flush};
 use crate::{Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_client::{CallError, ExtensionError};
@@ -81,20 +73,14 @@ impl<'a> Syncer<'a> {
     ) -> Result<Syncer<'a>> {
         monitor.set_client(remote.client.clone());
         let events = args.keeps_running().then(|| Arc::clone(&monitor.events));
+        let watcher = events.clone().map(|events| LocalWatcher::new(&disk.root, events));
         Ok(Syncer {
             args,
-            remote: Namespaces::open(remote, &pairing, args.init.is_some(), &mut state, events.clone()).await?,
+            remote: Namespaces::open(remote, &pairing, args.init.is_some(), &mut state, events).await?,
             transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
             saved_selection: pairing.choices.only.clone(),
             pairing,
-            survey: Survey::load(
-                &mut state,
-                &disk,
-                &monitor.events,
-                &monitor.lookout,
-                &monitor.reporter,
-                events.map(|events| LocalWatcher::new(&disk.root, events)),
-            )?,
+            survey: Survey::load(&mut state, &disk, &monitor.events, &monitor.lookout, &monitor.reporter, watcher)?,
             disk,
             deletions: Deletions::load(&mut state, args.requests.contains(&Request::AllowDeletes))?,
             ledger: Ledger::new(state)?,
@@ -122,7 +108,6 @@ impl<'a> Syncer<'a> {
         self.ledger.recover(&self.disk, &self.remote).await?;
         let (mut rounds, lookout) = (0, Arc::clone(&self.monitor.lookout));
         let unsent = Rc::clone(&self.survey.unsent);
-        self.deletions.doubts.inherit_moves(unsent.inherited().keys());
         loop {
             let result = unsent.during(lookout.during(self.round())).await;
             if result.is_ok() && self.is_settled() {
@@ -168,7 +153,7 @@ impl<'a> Syncer<'a> {
             ));
         }
         ensure!(held == 0, held_message(held));
-        let failed = self.retries.reported().count() + self.deletions.doubts.paths().count();
+        let failed = self.retries.reported().count();
         let paths = if failed == 1 { "path was" } else { "paths were" };
         ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
         Ok(())
@@ -218,7 +203,7 @@ impl<'a> Syncer<'a> {
     }
 
     fn pending<'b>(&'b self, transfers: &'b [RelPath]) -> impl Iterator<Item = &'b RelPath> {
-        let deletions = self.deletions.guard.pending().chain(self.deletions.doubts.pending());
+        let deletions = self.deletions.guard.pending();
         let moves = self.survey.unfinished.pending();
         deletions.chain(self.retries.paths()).chain(transfers).chain(moves).chain(self.dependencies.paths())
     }
@@ -260,19 +245,20 @@ impl<'a> Syncer<'a> {
             self.monitor.events.rescan(path);
         }
         self.filling.filter(&scope, &items, &mut plan.actions, &self.disk);
+        let root = self.ledger.state.meta().root;
+        self.deletions.deliberate.record(&self.remote, root).await;
         self.execute(&items, plan).await?;
+        // The deletions may have freed the quota for it.
+        self.deletions.deliberate.record(&self.remote, root).await;
         self.filling.waiting().for_each(|(dir, due)| self.retries.defer(dir, due));
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
-        self.deletions.doubts.end_round(&self.retries, &self.monitor.events);
         if self.is_settled() {
-            let has_failures = self.retries.paths().next().is_some();
-            if !has_failures {
+            if self.retries.paths().next().is_none() {
                 self.survey.settled(&mut self.ledger.state)?;
             }
             // Any other failure can hide a missing file.
-            let is_scanned = self.retries.paths().eq(self.retries.lacking_space());
-            if is_scanned && self.deletions.guard.held().is_empty() {
-                self.deletions.doubts.settled(&mut self.ledger.state, has_failures)?;
+            if self.retries.paths().eq(self.retries.lacking_space()) {
+                self.deletions.settled(&mut self.ledger.state)?;
             }
         }
         Ok(())
@@ -361,7 +347,6 @@ impl<'a> Syncer<'a> {
         }
         self.deletions.begin_round(&mut scope);
         self.retries.begin_round(&mut scope, !self.args.once);
-        self.deletions.doubts.begin_round(&mut scope, self.deletions.decision.is_some());
         self.survey.begin_round(&mut scope, feed);
         self.monitor.update(|report| report.pending = List::of(scope.paths()));
         scope
@@ -424,13 +409,7 @@ impl<'a> Syncer<'a> {
     }
 
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
-        let is_deleting = self.deletions.guard.pending().next().is_some();
-        let since_nanos = self.deletions.doubts.checkpoints.complete_nanos;
-        self.deletions
-            .checkouts
-            .observe(items, &plan.actions, is_deleting, since_nanos, &self.disk, &self.remote)
-            .await;
-        self.deletions.restores.observe(items, &plan.actions, &self.remote).await?;
+        self.deletions.observe(items, &plan.actions, &self.disk, &self.remote).await?;
         let (base, total) = (self.ledger.state.snapshot()?, self.survey.selected_files(&self.ledger.state));
         for action in self.deletions.filter(scope, items, plan, &base, total, &self.monitor.events) {
             // A held deletion waits for the user, not for a retry.
@@ -438,16 +417,7 @@ impl<'a> Syncer<'a> {
                 self.retries.postpone(&action.path);
             }
         }
-        let Syncer { disk, pairing, survey, monitor, deletions, .. } = self;
-        let context = doubts::Context {
-            disk,
-            pairing,
-            base: &base,
-            watcher: survey.watcher(),
-            events: &monitor.events,
-            reporter: &*monitor.reporter,
-        };
-        deletions.doubts.filter(scope, items, plan, &context)
+        Ok(())
     }
 
     /// Updates the status after a round, and logs what is new in it.
@@ -474,12 +444,11 @@ impl<'a> Syncer<'a> {
                 survey.warning().map(|_| humantime::format_rfc3339_seconds(survey.scanned_at()).to_string());
             report.conflicts = List::of(survey.conflicts.iter());
             report.ignored = List::of(survey.ignored.iter());
-            let stuck = survey.unfinished.stuck().map(|path| (path, unfinished::REASON));
-            let stuck = stuck.chain(self.deletions.doubts.questions(&self.retries));
-            let unlisted = survey.skipped.values().skip(MAX_LISTED);
-            report.unlisted_harmless = unlisted.filter(|reason| !omits_content(reason)).count();
-            report.skipped =
-                List::with_reasons(survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck));
+            let stuck = || survey.unfinished.stuck().map(|path| (path, unfinished::REASON));
+            let skipped = || survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck());
+            report.unlisted_harmless = skipped().skip(MAX_LISTED).filter(|(_, it)| !omits_content(it.why)).count();
+            report.skipped = List::with_reasons(skipped());
+            report.questions = Question::group(&self.disk.root, self.deletions.questions().chain(skipped()));
             news
         });
         news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));

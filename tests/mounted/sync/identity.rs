@@ -162,11 +162,12 @@ fn a_folder_follows_the_rename_of_a_directory_above_its_share() {
 #[test]
 fn questions_are_answered_by_path() {
     let user = User::add(shared(), "sync-answers");
-    user.sh("mkdir a; echo '*.key' >a/.kfsignore; touch a/{other,1.key}; seq 9 >a/file");
+    user.sh("mkdir -p a/done; echo '*.key' >a/.kfsignore; echo '*' >a/done/.kfsignore; touch a/{other,1.key,2.key}; seq 9 >a/file");
     user.pair(&["a"]);
-    user.sh("rm a/{file,.kfsignore}; seq 9 >a/2.key");
-    user.fails("sync a --once --allow-uploads --hold 1.key", "1 path was not synced");
-    let _syncer = user.keep_syncing("a");
+    user.sh("cp a/file a/done; rm a/{file,.kfsignore}");
+    user.fails("sync a --once --allow-uploads --hold 1.key", "on hold");
+    let _syncer = user.start("sync a");
+    eventually("the start", || user.status("a")["state"] == "incomplete");
     user.output("sync a --allow-deletes --hold file");
-    eventually("the deletion", || user.output("ls /s") == "1.key\nother\n");
+    eventually("the deletion", || user.output("ls /s") == "1.key\ndone\nother\n");
 }

@@ -10,8 +10,7 @@ pub mod send;
 
 pub use queue::{InBackground, Order, Subject};
 
-use crate::events::Events;
-use crate::events::retry::Retries;
+use crate::events::{Events, Retries};
 use crate::local::Disk;
 use crate::model::{Hash, RelPath, STATE_DIR, Scope};
 use crate::remote::{Namespace, Namespaces};

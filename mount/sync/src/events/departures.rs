@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_PATHS: usize = 65_536;
 const MAX_RENAMES: usize = 16;
 
-/// The target of each moved path, unless that is in a directory without a watch.
+/// The target of each moved path. Only 0.1.3 stores `None`.
 pub type Targets = BTreeMap<RelPath, Option<RelPath>>;
 
 #[derive(Default)]
@@ -25,9 +25,7 @@ pub enum Departure {
     Deleted,
     Renamed(RelPath),
     /// It was moved to a directory that has no watch.
-    Left {
-        after_nanos: i64,
-    },
+    Left,
 }
 
 impl Departures {
@@ -39,7 +37,7 @@ impl Departures {
             let earlier = [&path, to].map(|name| self.sources.get(name).cloned().unwrap_or_default()).concat();
             self.sources.insert(to.clone(), std::iter::once(path.clone()).chain(earlier).take(MAX_RENAMES).collect());
         }
-        self.unsent.extend((departure != Departure::Deleted).then(|| path.clone()));
+        self.unsent.extend(matches!(departure, Departure::Renamed(_)).then(|| path.clone()));
         self.has_changed |= !self.unsent.is_empty();
         self.ended.insert(path, departure);
     }
@@ -57,9 +55,8 @@ impl Departures {
     pub fn changed_moves(&mut self) -> Option<Targets> {
         std::mem::take(&mut self.has_changed).then(|| {
             let moves = self.unsent.iter().filter_map(|from| match self.of(from)? {
-                Departure::Deleted => None,
+                Departure::Deleted | Departure::Left => None,
                 Departure::Renamed(to) => Some((from.clone(), Some(to))),
-                Departure::Left { .. } => Some((from.clone(), None)),
             });
             moves.collect()
         })

@@ -1,15 +1,13 @@
 //! Watches the local directories that scans list, and knows when inotify can miss changes.
 
-use super::Events;
-use super::departures::{Departure, Departures};
+use super::{Departure, Departures, Events};
 use crate::model::{RelPath, host};
 use notify::event::{AccessKind, AccessMode, ModifyKind, RenameMode};
 use notify::{ErrorKind, Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Filesystems whose files can change without this kernel, by their `statfs` type.
 const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
@@ -27,9 +25,6 @@ const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
     (0x4750_4653, "GPFS"),
     (0x786f_4256, "vboxsf"),
 ];
-
-/// A running process reads each event within this time.
-const EVENT_DELAY: Duration = Duration::from_secs(2);
 
 pub struct LocalWatcher {
     root: PathBuf,
@@ -96,7 +91,6 @@ impl LocalWatcher {
     fn start(&self) -> notify::Result<RecommendedWatcher> {
         let (root, events, has_lost_events) =
             (self.root.clone(), Arc::clone(&self.events), Arc::clone(&self.has_lost_events));
-        let clock = trailing_clock();
         notify::recommended_watcher(move |event: notify::Result<Event>| {
             let Some(event) = event.ok().filter(|event| !event.need_rescan()) else {
                 has_lost_events.store(true, Ordering::SeqCst);
@@ -110,7 +104,7 @@ impl LocalWatcher {
             };
             let paths = event.paths.iter().filter_map(|path| path.strip_prefix(&root).ok());
             let paths = Vec::from_iter(paths.map(|path| RelPath::new(path.as_os_str().as_bytes())));
-            note_event(&mut events.departures(), event.kind, &paths, clock.load(Ordering::SeqCst));
+            note_event(&mut events.departures(), event.kind, &paths);
             paths.iter().for_each(|path| events.changed_locally(path.bytes(), is_tree));
         })
     }
@@ -120,11 +114,11 @@ impl LocalWatcher {
     }
 }
 
-fn note_event(departures: &mut Departures, kind: EventKind, paths: &[RelPath], after_nanos: i64) {
+fn note_event(departures: &mut Departures, kind: EventKind, paths: &[RelPath]) {
     match (kind, paths) {
         (EventKind::Remove(_), [path]) => departures.ended(path.clone(), Departure::Deleted),
         (EventKind::Modify(ModifyKind::Name(RenameMode::From)), [path]) => {
-            departures.ended(path.clone(), Departure::Left { after_nanos })
+            departures.ended(path.clone(), Departure::Left)
         }
         (EventKind::Modify(ModifyKind::Name(RenameMode::Both)), [from, to]) => {
             departures.ended(from.clone(), Departure::Renamed(to.clone()))
@@ -134,23 +128,10 @@ fn note_event(departures: &mut Departures, kind: EventKind, paths: &[RelPath], a
     }
 }
 
-/// A time before every unread event, even after the process was suspended. Without its thread, it stays at zero.
-fn trailing_clock() -> Arc<AtomicI64> {
-    let clock = Arc::new(AtomicI64::new(0));
-    let weak = Arc::downgrade(&clock);
-    let _ = std::thread::Builder::new().name("kfs-clock".to_owned()).spawn(move || {
-        while let Some(clock) = weak.upgrade() {
-            let nanos = host::now_nanos();
-            std::thread::sleep(EVENT_DELAY);
-            clock.store(nanos, Ordering::SeqCst);
-        }
-    });
-    clock
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn a_move_is_never_seen_as_a_deletion() {

@@ -1,7 +1,6 @@
 //! Names conflict copies.
 
-use crate::model::policy::is_git_metadata;
-use crate::model::{RelPath, host};
+use crate::model::{RelPath, host, is_git_metadata};
 use proto::Name;
 use std::path::Path;
 

@@ -40,6 +40,8 @@ pub struct Disk {
     pub root: PathBuf,
     pub trash: Trash,
     pub own_files: Exclusions,
+    /// A dry run with `--gitignore` creates no marker.
+    pub assumes_git_marker: bool,
     /// The device and inode of the lock file; `None` in a dry run before pairing.
     identity: Option<(u64, u64)>,
     staged: Cell<u64>,
@@ -64,6 +66,7 @@ impl Disk {
             root: root.to_owned(),
             trash: Trash::new(&root.join(STATE_DIR)),
             own_files: Exclusions::default(),
+            assumes_git_marker: false,
             identity: identity(root),
             staged: Cell::new(0),
             displaced: RefCell::default(),

@@ -1,8 +1,7 @@
 //! Reads the traces that git leaves in a work tree.
 
 use super::disk::{self, Disk};
-use crate::model::policy::{BUILD_EXTENSIONS, has_extension, is_build_name};
-use crate::model::{IGNORE_FILE, RelPath};
+use crate::model::{BUILD_EXTENSIONS, GIT_IGNORE_FILE, IGNORE_FILE, RelPath, has_extension, is_build_name};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -27,7 +26,10 @@ pub fn dot_git(file: &Path) -> Option<PathBuf> {
 /// Whether git's last switch of branches has written or removed an ignore file above this path, and none is newer.
 fn has_checked_out_rules(path: &Path) -> bool {
     let Some(switched) = dot_git(path).and_then(|it| mtime(&repository(it).join("HEAD"))) else { return false };
-    let (dirs, rules) = (|| path.ancestors().skip(1), |dir: &Path| mtime(&dir.join(IGNORE_FILE)));
+    let (dirs, rules) = (
+        || path.ancestors().skip(1),
+        |dir: &Path| mtime(&dir.join(IGNORE_FILE)).max(mtime(&dir.join(GIT_IGNORE_FILE))),
+    );
     let is_by_checkout = |time: SystemTime| switched.duration_since(time).is_ok_and(|age| age < CHECKOUT_TIME);
     dirs().filter_map(rules).all(|written| written <= switched)
         && dirs().filter_map(|dir| rules(dir).or_else(|| mtime(dir))).any(is_by_checkout)

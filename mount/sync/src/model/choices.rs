@@ -1,7 +1,6 @@
 //! What a folder syncs on this machine, and in which direction.
 
-use super::policy::is_reserved;
-use super::{RelPath, Side};
+use super::{RelPath, Side, is_reserved};
 use anyhow::{Result, ensure};
 use kfs_engines::remote::names;
 use kfs_sys::text::shown;

@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Two ticks of the slowest kernel clock, and the resolution of filesystems without fractions of seconds.
-const FINE_TICK_NANOS: u128 = 20_000_000;
+pub const FINE_TICK_NANOS: u128 = 20_000_000;
 const COARSE_TICK_NANOS: u128 = 2_000_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,6 +137,10 @@ pub struct Item {
     pub is_elsewhere: bool,
     /// Only a likeness says that the missing local file was moved, rather than deleted.
     pub is_guessed_move: bool,
+    /// A new file has the missing local file's name, in a part of the folder that is not synced.
+    pub has_unsynced_namesake: bool,
+    /// The server has deleted this ignore file, but it still covers local files.
+    pub covers_files: bool,
 }
 
 /// A scan's changed paths, the directories above them, and all below an unpruned directory that one side lacks.
@@ -269,6 +273,13 @@ impl Node {
     pub fn ctime_nanos(&self) -> Option<i64> {
         let (Stamp::Ctime(time) | Stamp::RecentCtime(time)) = self.stamp else { return None };
         Some(time.secs.saturating_mul(1_000_000_000).saturating_add(time.nanos.into()))
+    }
+
+    /// Whether it is a local file that was written or renamed at or after this time.
+    pub fn has_changed_since(&self, nanos: i64) -> bool {
+        // Some filesystems round times down to one or two seconds.
+        let rounding = |ctime: i64| if ctime % 1_000_000_000 == 0 { COARSE_TICK_NANOS as i64 } else { 0 };
+        self.ctime_nanos().is_some_and(|ctime| ctime.saturating_add(rounding(ctime)) >= nanos)
     }
 
     pub fn is_recent(&self) -> bool {

@@ -12,6 +12,10 @@ use std::path::Path;
 pub use kfs_engines::transfer::own_files::STATE_DIR;
 
 pub const IGNORE_FILE: &str = ".kfsignore";
+pub const GIT_IGNORE_FILE: &str = ".gitignore";
+/// Makes sync obey [`GIT_IGNORE_FILE`] in and below its directory. It is synced, so every machine follows.
+pub const GIT_MARKER: &str = ".kfsignore-git";
+pub const RULE_FILES: [&str; 3] = [IGNORE_FILE, GIT_IGNORE_FILE, GIT_MARKER];
 /// Entries of [`STATE_DIR`].
 pub const LOCK_FILE: &str = "lock";
 pub const STATE_FILE: &str = "state";
@@ -87,6 +91,17 @@ impl RelPath {
         RelPath([to.bytes(), &self.0[from.0.len()..]].concat().into())
     }
 
+    /// The lowest directory above all of these paths.
+    pub fn common_directory<'a>(paths: impl Iterator<Item = &'a RelPath> + Clone) -> RelPath {
+        let first = paths.clone().next().cloned().unwrap_or_default();
+        first.parent().ancestry().find(|dir| paths.clone().all(|path| path.is_within(dir))).unwrap_or_default()
+    }
+
+    /// Whether the file can change the rules of its directory.
+    pub fn may_have_rules(&self) -> bool {
+        RULE_FILES.iter().any(|name| name.as_bytes() == self.name())
+    }
+
     pub fn is_ignore_file(&self) -> bool {
         self.name() == IGNORE_FILE.as_bytes()
     }
@@ -121,7 +136,7 @@ pub struct Scope {
 impl Scope {
     /// Leaves out a directory's content, unless the directory turns out to be new, gone or replaced.
     pub fn add_entry(&mut self, path: RelPath) {
-        if path.is_ignore_file() || self.entries.len() >= MAX_SCOPE_PATHS {
+        if path.may_have_rules() || self.entries.len() >= MAX_SCOPE_PATHS {
             self.add_tree(path.parent());
         } else if !path.is_root() {
             self.entries.insert(path);
@@ -129,7 +144,7 @@ impl Scope {
     }
 
     pub fn add_tree(&mut self, path: RelPath) {
-        self.trees.insert(if path.is_ignore_file() { path.parent() } else { path });
+        self.trees.insert(if path.may_have_rules() { path.parent() } else { path });
     }
 
     pub fn add_everything(&mut self) {

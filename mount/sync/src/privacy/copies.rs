@@ -1,10 +1,8 @@
 //! Finds the copies of private files, which are as private as their originals.
 
-use crate::local::{Disk, is_mountpoint};
-use crate::model::policy::originals;
-use crate::model::{RelPath, Sketch};
+use crate::local::{Disk, Walk};
+use crate::model::{RelPath, Sketch, originals};
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::ffi::OsStrExt;
 
 /// Bounds the comparisons for one file. Equal content is always found.
 const MAX_COMPARISONS: usize = 256;
@@ -16,20 +14,21 @@ pub fn find(disk: &Disk, private: &BTreeSet<RelPath>, uploads: &[(&RelPath, u64)
     let sizes = BTreeSet::from_iter(uploads.iter().map(|(_, size)| *size));
     let names = BTreeSet::from_iter(uploads.iter().map(|(path, _)| path.name()));
     let dirs = BTreeSet::from_iter(uploads.iter().map(|(path, _)| path.parent()));
-    let (mut left, mut by_sample) = (Vec::from_iter(private.iter().cloned()), BTreeMap::<u32, Vec<usize>>::new());
-    let mut sketches = Vec::new();
-    while let Some(path) = left.pop() {
-        let file = disk.join(&path);
-        let Ok(meta) = file.symlink_metadata() else { continue };
+    let (mut sketches, mut by_sample) = (Vec::new(), BTreeMap::<u32, Vec<usize>>::new());
+    let mut add = |path: &RelPath| {
+        let Ok(meta) = disk.join(path).symlink_metadata() else { return false };
         // A withheld tree can be too large to read in each round.
         let is_suspect = sizes.contains(&meta.len()) || names.contains(path.name()) || dirs.contains(&path.parent());
-        if meta.is_dir() && !is_mountpoint(&file) {
-            left.extend(file.read_dir().into_iter().flatten().flatten().map(|it| path.join(it.file_name().as_bytes())));
-        } else if meta.is_file() && meta.len() > 0 && (is_suspect || sketches.len() < MAX_COMPARISONS) {
-            let sketch = Sketch::read(&file);
+        if meta.is_file() && meta.len() > 0 && (is_suspect || sketches.len() < MAX_COMPARISONS) {
+            let sketch = Sketch::read(&disk.join(path));
             sketch.samples().iter().for_each(|sample| by_sample.entry(*sample).or_default().push(sketches.len()));
             sketches.push(sketch);
         }
+        meta.is_dir()
+    };
+    let mut walk = Walk::new(disk, private.iter().filter(|path| add(path)).map(|dir| (dir.clone(), ())));
+    while let Some((_, (), entries)) = walk.next() {
+        entries.iter().filter(|listed| add(&listed.path)).for_each(|dir| walk.enter(dir, ()));
     }
     let has_private_content = |path: &RelPath| {
         let sketch = Sketch::read(&disk.join(path));

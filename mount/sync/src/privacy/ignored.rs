@@ -3,8 +3,7 @@
 //! Any other copy of a file that is still ignored is deliberate, and so counts as consent.
 
 use crate::local::Disk;
-use crate::model::policy::has_extension;
-use crate::model::{IGNORE_FILE, Item, Items, RelPath, Scope, Sketch, Skip};
+use crate::model::{IGNORE_FILE, Item, Items, RelPath, Scope, Sketch, Skip, has_extension};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,19 +2,16 @@
 //!
 //! The round that waits holds the state database, so these *sightings* have their own file until a scan stores them.
 
-use crate::local::rules::{Rules, Syntax};
-use crate::local::{Disk, is_mountpoint, stat};
-use crate::model::policy::is_reserved;
-use crate::model::{FileId, RelPath, STAGING_DIR, STATE_DIR, checksum};
+use crate::events::{lock, repeat_during};
+use crate::local::{Disk, Rules, Syntax, Walk, side_file, stat};
+use crate::model::{FileId, RelPath, STATE_DIR, checksum, is_reserved};
 use crate::state::Pairing;
-use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -61,14 +58,8 @@ impl Lookout {
 
     /// Walks the folder regularly until `work` ends. The caller holds the folder's lock.
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
-        let mut work = Box::pin(work);
-        loop {
-            let due = self.notes().next_walk.into_iter().fold(Instant::now() + MIN_PAUSE, Instant::max);
-            match tokio::time::timeout_at(due, &mut work).await {
-                Ok(result) => return result,
-                Err(_) => self.walk(),
-            }
-        }
+        let due = || lock(&self.notes).next_walk.into_iter().fold(Instant::now() + MIN_PAUSE, Instant::max);
+        repeat_during(work, due, || self.walk()).await
     }
 
     pub(super) fn syntax(&self) -> Syntax {
@@ -77,14 +68,14 @@ impl Lookout {
 
     /// The new sightings, and whether some are lost.
     pub(super) fn take(&self) -> (Vec<Sighting>, bool) {
-        let mut notes = self.notes();
+        let mut notes = lock(&self.notes);
         notes.is_unsaved |= notes.is_incomplete;
         (std::mem::take(&mut notes.untaken), std::mem::take(&mut notes.is_incomplete))
     }
 
     /// Deletes the sightings and their file, unless new ones have come. Call this once the state has the taken ones.
     pub(super) fn discard_taken(&self) {
-        let mut notes = self.notes();
+        let mut notes = lock(&self.notes);
         if notes.untaken.is_empty() && !notes.is_incomplete && (notes.is_unsaved || !notes.all.is_empty()) {
             *notes = Notes { next_walk: notes.next_walk, ..Notes::default() };
             // A leftover can only cause a needless question.
@@ -93,39 +84,26 @@ impl Lookout {
     }
 
     fn walk(&self) {
-        let (disk, started, mut notes) = (Disk::new(&self.root), Instant::now(), self.notes());
-        let mut dirs = vec![(RelPath::default(), Rules::new(self.pairing.syntax))];
-        while let Some((dir, mut rules)) = dirs.pop() {
+        let (disk, started, mut notes) = (Disk::new(&self.root), Instant::now(), lock(&self.notes));
+        let mut walk = Walk::new(&disk, [(RelPath::default(), Rules::new(self.pairing.syntax))]);
+        while let Some((dir, mut rules, entries)) = walk.next() {
             let Ok(node) = stat(&disk.join(&dir)) else { continue };
             // The scan reports invalid rules.
-            let _ = rules.enter(&disk, &dir);
-            let entries = fs::read_dir(disk.join(&dir)).into_iter().flatten().flatten();
-            let entries = entries.filter_map(|entry| Some((entry.file_name(), entry.file_type().ok()?.is_dir())));
-            for (name, is_dir) in BTreeSet::from_iter(entries.filter(|(name, _)| !is_reserved(name.as_bytes()))) {
-                let path = dir.join(name.as_bytes());
-                if rules.excludes(&path, is_dir) || !is_dir && rules.excludes_original_of(&path) {
-                    notes.add(Sighting { path, is_dir, parent: (!dir.is_root()).then_some(node.id) });
-                } else if is_dir && self.pairing.choices.only.includes(&path, true) && !is_mountpoint(&disk.join(&path))
-                {
-                    dirs.push((path, rules.clone()));
+            rules.enter(&disk, &dir);
+            for listed in entries.into_iter().filter(|listed| !is_reserved(listed.path.name())) {
+                let (path, is_dir) = (&listed.path, listed.is_dir);
+                if rules.excludes(path, is_dir) || !is_dir && rules.excludes_original_of(path) {
+                    notes.add(Sighting { path: listed.path, is_dir, parent: (!dir.is_root()).then_some(node.id) });
+                } else if is_dir && self.pairing.choices.only.includes(path, true) {
+                    walk.enter(&listed, rules.clone());
                 }
             }
         }
         notes.next_walk = Some(Instant::now() + started.elapsed() * PAUSE_FACTOR);
         // After a failure, the next walk tries again.
-        notes.is_unsaved = notes.is_unsaved && self.save(&notes).is_err();
-    }
-
-    fn save(&self, notes: &Notes) -> Result<()> {
-        let state_dir = self.root.join(STATE_DIR);
-        let new = state_dir.join(STAGING_DIR).join(FILE);
-        fs::write(&new, checksum::append(rmp_serde::to_vec(&(&notes.all, notes.is_incomplete))?))?;
-        File::open(&new)?.sync_all()?;
-        Ok(fs::rename(new, state_dir.join(FILE))?)
-    }
-
-    fn notes(&self) -> MutexGuard<'_, Notes> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        let save =
+            || anyhow::Ok(side_file::save(&self.root, FILE, rmp_serde::to_vec(&(&notes.all, notes.is_incomplete))?)?);
+        notes.is_unsaved = notes.is_unsaved && save().is_err();
     }
 }
 

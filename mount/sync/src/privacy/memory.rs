@@ -3,16 +3,11 @@
 //! An edit in place changes an ignore file's remembered text too, so it uncovers nothing here. Any other change makes
 //! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
 
-use super::lookout::Sighting;
-use super::sources;
-use crate::local::disk::is_open_for_writing;
-use crate::local::rules::{RuleFile, Rules, Syntax, parse};
-use crate::local::{Disk, git, stat};
-use crate::model::policy::is_reserved;
-use crate::model::{Busy, FileId, IGNORE_FILE, Items, Node, RelPath, Side, Stamp, host};
+use super::{Sighting, follow_links};
+use crate::local::{Disk, Patterns, RuleFile, Rules, Syntax, git, is_open_for_writing, stat};
+use crate::model::{Busy, FileId, Items, Node, RelPath, Side, Stamp, host, is_reserved};
 use crate::state::{Snapshot, State};
 use anyhow::{Result, ensure};
-use ignore::gitignore::Gitignore;
 use proto::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
@@ -32,7 +27,7 @@ pub struct Memory {
     versions: BTreeMap<VersionId, Version>,
     /// Each directory's views, by its id or [`FileId::NONE`] for the root. Directories without rules have no entry.
     views: BTreeMap<FileId, Vec<View>>,
-    parsed: BTreeMap<Layer, Rc<(RelPath, Gitignore)>>,
+    parsed: BTreeMap<Layer, Rc<Patterns>>,
     unsaved: BTreeSet<Key>,
 }
 
@@ -62,7 +57,7 @@ pub struct Visit<'a> {
     pub path: &'a RelPath,
     pub id: FileId,
     pub rules: &'a Rules,
-    pub own_file: Option<RuleFile>,
+    pub own_files: Vec<(RelPath, RuleFile)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,6 +73,9 @@ struct Version {
     synced_mtime: Option<Time>,
     /// Whether this machine's user created the file, so that its `!` patterns count as consent to upload.
     is_own: bool,
+    /// Earlier releases can read the rows without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_git: bool,
 }
 
 /// A directory's path and rules at one time.
@@ -99,19 +97,20 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Fails if a directory's ignore file has changed in place by one bit, or without a new modification time.
-    pub fn check_intact(&self, dir: &RelPath, id: FileId, file: &RuleFile) -> Result<()> {
-        let views = self.views.get(if dir.is_root() { &FileId::NONE } else { &id }).into_iter().flatten();
-        for old in views.filter_map(View::own_version).map(|id| &self.versions[&id]) {
-            if old.file == file.node.id && old.text.len() == file.text.len() && old.text != file.text {
-                let changes = Vec::from_iter(old.text.bytes().zip(file.text.bytes()).filter(|(old, new)| old != new));
-                // A changed digit or letter case can differ by one bit too, but is an ordinary edit.
-                let is_flip = matches!(changes[..], [(old, new)] if (old ^ new).is_power_of_two() && !old.eq_ignore_ascii_case(&new) && !(old.is_ascii_digit() && new.is_ascii_digit()));
-                ensure!(
-                    !is_flip && old.mtime != file.node.mtime,
-                    "its last change looks like damage; correct it, or add an empty line to confirm it"
-                );
-            }
+    /// Fails if the ignore file at `path` has new text that is incomplete, or that came without a new modification time.
+    pub fn check_intact(&self, disk: &Disk, path: &RelPath, dir: FileId, file: &RuleFile) -> Result<()> {
+        let views = self.views.get(if path.parent().is_root() { &FileId::NONE } else { &dir });
+        let old = views.and_then(|views| self.own_version(views, file.is_git)).map(|id| &self.versions[&id]);
+        if old.is_none_or(|old| old.text != file.text) {
+            let real = disk.join(path).canonicalize()?;
+            ensure!(!is_open_for_writing(&real), Busy::Open);
+            ensure!(file.node.matches(stat(&real)?), Busy::Changed);
+            ensure!(
+                old.is_none_or(
+                    |old| (old.file, old.mtime, old.text.len()) != (file.node.id, file.node.mtime, file.text.len())
+                ),
+                "its last change looks like damage; correct it, or add an empty line to confirm it"
+            );
         }
         Ok(())
     }
@@ -122,7 +121,7 @@ impl Memory {
         views.iter().any(|view| self.rules_of(view).is_ok_and(|it| it.excludes(&view.path.join(path.name()), *is_dir)))
     }
 
-    /// Returns the entries that have lost their rule without consent. Adds the directory's ignore file to `layers`.
+    /// Returns the entries that have lost their rule without consent. Adds the directory's ignore files to `layers`.
     pub fn visit(
         &mut self,
         visit: &Visit,
@@ -135,8 +134,8 @@ impl Memory {
         let replaced = visit.base.get(visit.path)?.map(|base| base.nodes.local.id).filter(|id| *id != key);
         let inherited = replaced.and_then(|id| self.views.get(&id)).into_iter().flatten();
         former.extend(inherited.filter(|view| view.path == *visit.path).cloned());
-        if let Some(file) = &visit.own_file {
-            let version = self.version_of(visit, file, former.iter().find_map(View::own_version))?;
+        for (name, file) in &visit.own_files {
+            let version = self.version_of(visit, name, file, self.own_version(&former, file.is_git))?;
             layers.push(Layer { dir: visit.path.clone(), version });
         }
         let (current, mut uncovered) = (View { path: visit.path.clone(), layers: layers.clone() }, Vec::new());
@@ -194,10 +193,16 @@ impl Memory {
     }
 
     /// Records an ignore file's text. Returns `earlier` if at most this machine's user has changed it, else a new id.
-    fn version_of(&mut self, visit: &Visit, file: &RuleFile, earlier: Option<VersionId>) -> Result<VersionId> {
-        let name = visit.path.join(IGNORE_FILE.as_bytes());
-        let (local, mtime) = (visit.disk.join(&name), file.node.mtime);
-        let synced = visit.base.get(&sources::follow(visit.disk, &name).pop().unwrap_or(name))?.map(|base| base.nodes);
+    fn version_of(
+        &mut self,
+        visit: &Visit,
+        name: &RelPath,
+        file: &RuleFile,
+        earlier: Option<VersionId>,
+    ) -> Result<VersionId> {
+        let (local, mtime) = (visit.disk.join(name), file.node.mtime);
+        let synced =
+            visit.base.get(&follow_links(visit.disk, name).pop().unwrap_or(name.clone()))?.map(|base| base.nodes);
         let (link, synced_mtime) = (local.read_link().ok().map(OsString::from), synced.map(|nodes| nodes.local.mtime));
         let is_written_by_user = || {
             let Ok(real) = local.canonicalize() else { return false };
@@ -209,12 +214,7 @@ impl Memory {
                 earlier.map_or_else(|| !git::is_in_work_tree(&real), |id| self.versions[&id].file == file.node.id);
             // `cp -a` writes in place, but then sets the time back.
             let is_backdated = matches!(file.node.stamp, Stamp::Ctime(ctime) | Stamp::RecentCtime(ctime) if ctime.secs > mtime.secs.saturating_add(1));
-            !is_downloaded
-                && !may_be_cut
-                && !is_open_for_writing(&real)
-                && is_edit
-                && !is_backdated
-                && stat(&real).is_ok_and(|now| file.node.matches(now))
+            is_edit && !is_downloaded && !may_be_cut && !is_backdated
         };
         // Damage keeps the time, and a restore sets an older one.
         let follows = |old: &Version| {
@@ -227,7 +227,15 @@ impl Memory {
                 (next, earlier.is_none() && synced.is_none() && is_written_by_user())
             }
         };
-        let version = Version { file: file.node.id, text: file.text.clone(), link, mtime, synced_mtime, is_own };
+        let version = Version {
+            file: file.node.id,
+            text: file.text.clone(),
+            link,
+            mtime,
+            synced_mtime,
+            is_own,
+            is_git: file.is_git,
+        };
         if self.versions.get(&id) != Some(&version) {
             self.versions.insert(id, version);
             self.parsed.retain(|layer, _| layer.version != id);
@@ -236,11 +244,18 @@ impl Memory {
         Ok(id)
     }
 
+    /// The version of the directory's own `.gitignore` or `.kfsignore` in the first of its views that has one.
+    fn own_version(&self, views: &[View], is_git: bool) -> Option<VersionId> {
+        let own = views.iter().flat_map(|view| view.layers.iter().filter(|layer| layer.dir == view.path));
+        own.map(|layer| layer.version).find(|id| self.versions[id].is_git == is_git)
+    }
+
     fn rules_of(&mut self, view: &View) -> Result<Rules> {
         let mut rules = Rules::new(self.syntax);
         for layer in &view.layers {
             if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
-                slot.insert(Rc::new((layer.dir.clone(), parse(&self.versions[&layer.version].text, self.syntax)?)));
+                let Version { text, is_git, .. } = &self.versions[&layer.version];
+                slot.insert(Patterns::new(layer.dir.clone(), text, *is_git, self.syntax)?);
             }
             rules.files.push(Rc::clone(&self.parsed[layer]));
         }
@@ -264,12 +279,6 @@ impl Memory {
             }
         }
         Ok(excluded)
-    }
-}
-
-impl View {
-    fn own_version(&self) -> Option<VersionId> {
-        self.layers.last().filter(|layer| layer.dir == self.path).map(|layer| layer.version)
     }
 }
 

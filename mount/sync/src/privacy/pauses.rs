@@ -2,9 +2,9 @@
 //!
 //! A paused tree keeps its base, so its return causes no conflicts. Local files that were deleted meanwhile come back.
 
-use super::sources::Sources;
+use super::Sources;
 use crate::local::{Disk, stat};
-use crate::model::{IGNORE_FILE, Item, Items, Pause, RelPath, Side, Skip};
+use crate::model::{Item, Items, Pause, RULE_FILES, RelPath, Side, Skip};
 use crate::state::{Snapshot, Update};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot)
             let earlier = item.pause.or_else(|| path.ancestry().find_map(|dir| resumed.get(&dir).copied()));
             match skip {
                 _ if matches!(earlier, Some(Pause::OwnRule | Pause::ForeignRule)) => earlier,
-                Skip::Ignored if path.is_within_any(&own_rules) || has_edited_rules(path, disk, base) => {
+                Skip::Ignored if path.is_within_any(&own_rules) || has_edited_rules(path, sources, disk, base) => {
                     Some(Pause::OwnRule)
                 }
                 Skip::Ignored | Skip::Withheld => Some(Pause::ForeignRule),
@@ -66,8 +66,9 @@ fn await_links(items: &mut Items) {
 }
 
 /// A scan reads the ignore files above a path even if the event of their edit has not arrived.
-fn has_edited_rules(path: &RelPath, disk: &Disk, base: &Snapshot) -> bool {
-    path.ancestry().map(|below| below.parent().join(IGNORE_FILE.as_bytes())).any(|file| {
+fn has_edited_rules(path: &RelPath, sources: &Sources, disk: &Disk, base: &Snapshot) -> bool {
+    let files = path.ancestry().flat_map(|below| RULE_FILES.map(|name| below.parent().join(name.as_bytes())));
+    files.filter(|file| sources.governed_by(file).next().is_some()).any(|file| {
         let before = base.get(&file).ok().flatten().map(|base| (base.nodes.local.size, base.nodes.local.mtime));
         stat(&disk.join(&file)).is_ok_and(|now| before != Some((now.size, now.mtime)))
     })

@@ -1,9 +1,7 @@
 //! Follows which files are kfs's own while keys are rotated, and remembers the retired ones, which may still be valid.
 
-use crate::local::Disk;
-use crate::local::disk::hash_blocks;
-use crate::model::policy::is_reserved;
-use crate::model::{Hash, Item, Node, RelPath, Side};
+use crate::local::{Disk, hash_blocks};
+use crate::model::{Hash, Item, Node, RelPath, Side, is_reserved};
 use kfs_engines::transfer::own_files::{self, Exclusions, OwnFiles};
 use proto::message::FileKind;
 use serde::{Deserialize, Serialize};

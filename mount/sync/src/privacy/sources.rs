@@ -1,7 +1,7 @@
 //! Tracks the files that rules come from, so that no transfer overtakes a change of its rules.
 
 use crate::local::Disk;
-use crate::model::{RelPath, Scope, Side};
+use crate::model::{GIT_IGNORE_FILE, Items, RelPath, Scope, Side, Skip};
 use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -16,6 +16,8 @@ pub type Links = BTreeMap<RelPath, Vec<RelPath>>;
 #[derive(Default)]
 pub struct Sources {
     links: Links,
+    /// The topmost directories of the last scan that obey `.gitignore` files.
+    git_dirs: BTreeSet<RelPath>,
     /// Sources whose remote version has yet to arrive.
     awaited: BTreeSet<RelPath>,
 }
@@ -30,7 +32,8 @@ impl Sources {
         }
     }
 
-    pub fn scanned(&mut self, scope: &Scope, links: Links) {
+    pub fn scanned(&mut self, scope: &Scope, links: Links, git_dirs: BTreeSet<RelPath>) {
+        self.git_dirs = git_dirs;
         self.links.retain(|dir, _| !scope.covers_tree(dir));
         self.links.extend(links);
         self.awaited.retain(|source| !scope.covers(source));
@@ -39,7 +42,22 @@ impl Sources {
     /// The directories that take rules from this path, or from a link's target below it.
     pub fn governed_by<'a>(&'a self, path: &'a RelPath) -> impl Iterator<Item = RelPath> + 'a {
         let linked = self.links.iter().filter(|(_, targets)| targets.iter().any(|target| target.is_within(path)));
-        linked.map(|(dir, _)| dir.clone()).chain(path.is_ignore_file().then(|| path.parent()))
+        let is_unused = path.name() == GIT_IGNORE_FILE.as_bytes() && !self.obeys_git(path);
+        linked.map(|(dir, _)| dir.clone()).chain((path.may_have_rules() && !is_unused).then(|| path.parent()))
+    }
+
+    pub fn obeys_git(&self, path: &RelPath) -> bool {
+        path.is_within_any(&self.git_dirs)
+    }
+
+    /// Marks the sources that the server has deleted, and without which local files could become public.
+    pub fn mark_needed(&self, items: &mut Items, frozen: Option<Side>) {
+        let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
+        let dirs = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
+        for (path, item) in items.iter_mut().filter(|(_, item)| item.now.remote.is_none() && item.base.is_some()) {
+            let is_file = item.now.local.is_some_and(|node| !node.is_dir()) && frozen != Some(Side::Local);
+            item.covers_files = is_file && self.governed_by(path).any(|dir| dirs.contains(&dir));
+        }
     }
 
     /// Drops transfers that incoming rules may exclude. Their arrival rescans the directory.
@@ -62,7 +80,7 @@ impl Sources {
 }
 
 /// The symlinks in the folder that opening `link` follows, and the file at their end, which may be missing.
-pub fn follow(disk: &Disk, link: &RelPath) -> Vec<RelPath> {
+pub fn follow_links(disk: &Disk, link: &RelPath) -> Vec<RelPath> {
     let (mut passed, mut at) = (Vec::new(), disk.join(&link.parent()));
     resolve(&mut at, RelPath::new(link.name()).as_path(), &mut passed);
     let inside = passed.iter().chain([&at]).filter_map(|path| path.strip_prefix(&disk.root).ok());
@@ -94,7 +112,7 @@ mod tests {
             [action("d/e/rules", Side::Local), action("d/key", Side::Remote), action("key", Side::Remote)];
         let (mut sources, mut scope) = (Sources::default(), Scope::default());
         let mut round = |scope: &Scope, mut actions: Vec<Action>| {
-            sources.scanned(scope, Links::from([("d".into(), vec!["d/e/rules".into()])]));
+            sources.scanned(scope, Links::from([("d".into(), vec!["d/e/rules".into()])]), BTreeSet::new());
             sources.postpone_transfers(&mut actions);
             actions
         };

@@ -3,15 +3,13 @@
 //! A file is withheld when it stops being ignored or unselected without an act of that user, or when sync has lost the
 //! records that would tell. That ends with `--allow-uploads`, a rule that matches it, or a move of the file itself.
 
-use super::copies;
 use super::ignored::Ignored;
-use super::lookout::{Lookout, Sighting};
-use super::memory::Memory;
-use super::secrets::Secrets;
+use super::{Lookout, Memory, Secrets, Sighting, copies};
 use crate::local::Disk;
 use crate::local::git::is_build_output;
-use crate::model::policy::BUILD_OUTPUT;
-use crate::model::{FileId, Item, Items, Node, RelPath, Scope, Selection, Side, Skip, is_pruned};
+use crate::model::{
+    BUILD_OUTPUT, Decision, FileId, Item, Items, Node, Reason, RelPath, Remedy, Scope, Selection, Side, Skip, is_pruned,
+};
 use crate::plan::{Action, Plan, Step};
 use crate::state::{Note, State, Stored};
 use anyhow::Result;
@@ -289,31 +287,33 @@ impl Withheld {
 }
 
 /// Why an entry is withheld. Old branches often lack the rule for build output, which needs no answer.
-pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item, cause: Cause) -> &'static str {
+pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item, cause: Cause) -> Reason {
     let is_harmless = cause == Cause::RuleEnded && item.now.remote.is_none() && is_build_output(disk, path);
-    if is_harmless { BUILD_OUTPUT } else { cause.reason() }
+    if is_harmless { BUILD_OUTPUT.into() } else { cause.reason() }
 }
 
 impl Cause {
-    pub fn reason(self) -> &'static str {
-        macro_rules! advised {
-            ($why:literal) => {
-                concat!(
-                    $why,
-                    "; add it to a .kfsignore, or publish it by running kfs sync with --allow-uploads --hold PATH"
-                )
-            };
-        }
-        match self {
-            Cause::RuleEnded => {
-                advised!("it was ignored until its ignore file was replaced or removed, or its directory was moved")
+    pub fn reason(self) -> Reason {
+        let (kind, why) = match self {
+            Cause::RuleEnded => (
+                "rule_ended",
+                "it was ignored until its ignore file was replaced or removed, or its directory was moved",
+            ),
+            Cause::Unselected => {
+                ("unselected", "it was outside --only until its directory was moved on another machine")
             }
-            Cause::Unselected => advised!("it was outside --only until its directory was moved on another machine"),
-            Cause::Unshared => advised!("it comes from a private directory that had replaced this share"),
-            Cause::Copy => advised!("it looks like a copy of a file that is ignored or withheld"),
-            Cause::Secret => advised!("kfs has used it, or a copy of it, as its own key, password or state"),
-            Cause::LostRecords => advised!("only this machine has it, and sync has lost its records of private files"),
-        }
+            Cause::Unshared => ("unshared", "it comes from a private directory that had replaced this share"),
+            Cause::Copy => ("private_copy", "it looks like a copy of a file that is ignored or withheld"),
+            Cause::Secret => ("secret", "kfs has used it, or a copy of it, as its own key, password or state"),
+            Cause::LostRecords => {
+                ("lost_records", "only this machine has it, and sync has lost its records of private files")
+            }
+        };
+        let remedies = &[
+            ("keep it private", Remedy::Advice("add it to a .kfsignore")),
+            ("upload it", Remedy::Answer(Decision::Upload)),
+        ];
+        Reason { kind, why, remedies }
     }
 }
 

@@ -4,8 +4,7 @@
 
 use crate::local::git::{dot_git, may_have_removed, repository};
 use crate::local::{Disk, disk};
-use crate::model::policy::WINDOW;
-use crate::model::{Item, Items, Node, RelPath, Side, Sides};
+use crate::model::{Item, Items, Node, RelPath, Side, Sides, WINDOW};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,32 +1,54 @@
 //! Puts a plan's deletions through the guard, applies the user's decision, and stores the hold.
 
-pub mod doubts;
+mod deliberate;
 mod holds;
-mod restores;
 
 use super::checkouts::Checkouts;
-use super::guard::{Deletion, Guard, Paths};
+use super::{Deletion, Guard, Paths};
 use crate::events::Events;
-use crate::model::{Decision, Items, RelPath, Scope, Skip, policy};
+use crate::local::Disk;
+use crate::model::{
+    Decision, FEW_FILES, FINE_TICK_NANOS, Items, Reason, RelPath, Remedy, Scope, Skip, host, is_routine,
+};
 use crate::plan::{Action, Plan, Step};
-use crate::state::{Note, Snapshot, State, is_counted};
+use crate::remote::Namespaces;
+use crate::state::{Checkpoints, Note, Snapshot, State, Stored, is_counted};
 use anyhow::Result;
-use doubts::Doubts;
+use deliberate::Deliberate;
 use holds::Answers;
-use restores::Restores;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
+const REMEDIES: &[(&str, Remedy)] =
+    &[("delete the files", Remedy::Answer(Decision::Allow)), ("get them back", Remedy::Answer(Decision::Undo))];
+const MASS: Reason =
+    Reason { kind: "mass_deletion", why: "many files, or a share's files, were deleted", remedies: REMEDIES };
+const NAMESAKE: Reason = Reason {
+    kind: "may_have_moved",
+    why: "it is missing, and a new file of its name is in an ignored or unselected directory",
+    remedies: REMEDIES,
+};
+const CHECKOUT: Reason = Reason {
+    kind: "checkout_in_share",
+    why: "git may have removed it from a share whose members lack the repository",
+    remedies: REMEDIES,
+};
+
 pub struct Deletions {
     pub guard: Guard,
-    pub doubts: Doubts,
-    pub checkouts: Checkouts,
-    pub restores: Restores,
+    checkouts: Checkouts,
+    pub deliberate: Deliberate,
+    checkpoints: Stored<Checkpoints>,
+    /// When the last full scan began, until the checkpoint has it.
+    full_scan_nanos: Option<i64>,
+    /// The files that are held for another reason than their number.
+    reasons: BTreeMap<RelPath, Reason>,
     /// The user's answer to all held deletions. It applies until no deletion is pending.
     pub decision: Option<Decision>,
     allows_all: bool,
     answers: Answers,
     stored: Paths,
+    watched: Stored<BTreeSet<RelPath>>,
     /// The number of files in each stored hold.
     holds: BTreeMap<RelPath, u64>,
 }
@@ -34,12 +56,18 @@ pub struct Deletions {
 impl Deletions {
     pub fn load(state: &mut State, allows_all: bool) -> Result<Deletions> {
         let stored: Paths = state.load(Note::Held)?;
-        let guard = Guard::new(stored.clone(), state.meta().held_files);
+        let mut guard = Guard::new(stored.clone(), state.meta().held_files);
+        // 0.1.3 has asked about these moves. They stay questions.
+        let mut watched = Stored::<BTreeSet<RelPath>>::load(state, Note::WatchedMoves)?;
+        std::mem::take(&mut *watched).into_iter().for_each(|path| guard.hold_file(path));
         Ok(Deletions {
             guard,
-            doubts: Doubts::load(state)?,
+            watched,
+            checkpoints: Stored::load(state, Note::Checkpoints)?,
+            full_scan_nanos: None,
+            reasons: BTreeMap::new(),
             checkouts: Checkouts::default(),
-            restores: Restores::default(),
+            deliberate: Deliberate::default(),
             decision: None,
             allows_all,
             answers: Answers::default(),
@@ -52,21 +80,39 @@ impl Deletions {
         &self.holds
     }
 
+    /// The held files that have a reason of their own, and the holds of the others.
+    pub fn questions(&self) -> impl Iterator<Item = (&RelPath, Reason)> {
+        let mut explained = BTreeMap::<RelPath, u64>::new();
+        self.reasons.keys().for_each(|path| *explained.entry(holds::hold_of(path, &self.stored)).or_default() += 1);
+        let masses = self.holds.iter().filter(move |(hold, files)| Some(*files) > explained.get(*hold));
+        self.reasons.iter().map(|(path, reason)| (path, *reason)).chain(masses.map(|(hold, _)| (hold, MASS)))
+    }
+
     /// Takes the user's decision about one hold.
     pub fn answer(&mut self, hold: RelPath, decision: Decision, events: &Events) {
         if decision != Decision::Upload {
-            self.answers.add(&hold, decision, &self.guard, self.doubts.paths());
+            self.answers.add(&hold, decision, &self.guard);
         }
         events.rescan(hold);
     }
 
-    pub fn begin_round(&self, scope: &mut Scope) {
+    pub fn begin_round(&mut self, scope: &mut Scope) {
+        if scope.is_everything() {
+            self.full_scan_nanos = Some(host::now_nanos() - FINE_TICK_NANOS as i64);
+        }
         let add = |path: &RelPath| scope.add_tree(path.clone());
         if self.decision.is_some() {
             self.guard.pending().for_each(add)
         } else {
             self.guard.unconfirmed().for_each(add)
         }
+    }
+
+    /// Finds the plan's deletions that git has made, or that a user has already decided.
+    pub async fn observe(&mut self, items: &Items, actions: &[Action], disk: &Disk, remote: &Namespaces) -> Result<()> {
+        let is_deleting = self.guard.pending().next().is_some();
+        self.checkouts.observe(items, actions, is_deleting, self.checkpoints.complete_nanos, disk, remote).await;
+        self.deliberate.observe(items, actions, remote).await
     }
 
     /// Removes the deletions that have to wait from the plan, and returns them. The folder has `total` files.
@@ -81,7 +127,7 @@ impl Deletions {
     ) -> Vec<Action> {
         let rescan = |path: &RelPath| events.rescan(path.clone());
         let mut found = self.classify(items, actions, base);
-        for (_, kind) in found.iter_mut().filter(|(path, _)| self.restores.has_deleted(&items[*path])) {
+        for (_, kind) in found.iter_mut().filter(|(path, _)| self.deliberate.has(path)) {
             *kind = Deletion::Routine;
         }
         self.answers.apply(actions, &mut found, events);
@@ -95,22 +141,26 @@ impl Deletions {
         }
         let unreadable = items.iter().filter(|(_, item)| item.skip == Some(Skip::Unreadable)).map(|(path, _)| path);
         let undecided = BTreeSet::from_iter(unreadable.chain(&*deferred).cloned());
+        // With `--allow-deletes` from the start, only the numbers tell whether sync would have asked.
+        let files = found.values().filter(|kind| **kind == Deletion::File).count() as u64;
+        let is_mass = files > FEW_FILES || files > 1 && files >= total;
+        let confirms_all = self.decision == Some(Decision::Allow) || self.allows_all && is_mass;
+        let is_confirmed = |path: &&RelPath| confirms_all || self.answers.has(path);
+        let confirmed = Vec::from_iter(found.keys().filter(is_confirmed).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
-        let unexplained = found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some());
-        for (path, _) in unexplained.clone().filter(|(path, _)| self.checkouts.has_taken_from_share(path)) {
-            self.guard.hold_file(path.clone());
+        for (path, _) in found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some()) {
+            let reason = items[path].has_unsynced_namesake.then_some(NAMESAKE);
+            if let Some(reason) = reason.or(self.checkouts.has_taken_from_share(path).then_some(CHECKOUT)) {
+                self.guard.hold_file(path.clone());
+                self.reasons.insert(path.clone(), reason);
+            }
         }
-        let by_git = found.iter().filter(|(path, kind)| {
-            **kind == Deletion::Routine
-                && total.is_some()
-                && self.checkouts.has_removed(path)
-                && !self.answers.has(path)
-        });
-        self.doubts.planned(scope, unexplained.chain(by_git).map(|(path, kind)| (path.clone(), *kind)).collect());
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());
+        self.deliberate.confirm(items, &confirmed.iter().filter(|path| admitted.contains(path)).collect());
         self.answers.drop_finished(&self.guard);
+        self.reasons.retain(|path, _| self.guard.held().contains_key(path));
         // A long checkout writes the index after its deletions were held.
         self.guard
             .held()
@@ -130,13 +180,21 @@ impl Deletions {
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
-        self.doubts.save(state)?;
         let (held, files) = (self.guard.held(), self.guard.held_files());
         if *held != self.stored {
             state.store(Note::Held, held)?;
             (self.stored, self.holds) = (held.clone(), holds::summarize(held));
         }
-        state.change_meta(|meta| meta.held_files = files)
+        state.change_meta(|meta| meta.held_files = files)?;
+        self.watched.save(state)
+    }
+
+    /// Call this when sync is idle, and no failure can hide a missing file.
+    pub fn settled(&mut self, state: &mut State) -> Result<()> {
+        if let Some(nanos) = self.full_scan_nanos.take_if(|_| self.guard.held().is_empty()) {
+            self.checkpoints.complete_nanos = nanos;
+        }
+        self.checkpoints.save(state)
     }
 
     /// Drops the decision once no deletion is pending. After a rename it stays, because more deletions may appear.
@@ -161,7 +219,7 @@ impl Deletions {
             } else if self.checkouts.has_removed(path)
                 && !path.is_within_any(&shares)
                 && !self.checkouts.has_taken_from_share(path)
-                || policy::is_routine(path, stays)
+                || is_routine(path, stays)
             {
                 Deletion::Routine
             } else {

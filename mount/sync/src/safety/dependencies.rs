@@ -2,8 +2,7 @@
 //!
 //! Otherwise, the other side would have a broken repository or database, or no copy of a moved file.
 
-use crate::model::policy::{self, Prerequisite};
-use crate::model::{Items, Node, RelPath, Scope, Side};
+use crate::model::{Items, Node, Prerequisite, RelPath, Scope, Side, journals_of, provided_by, required_by};
 use crate::plan::{Action, Plan, Step};
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +52,7 @@ impl Dependencies {
     pub fn done(&mut self, path: &RelPath) {
         self.released.remove(path);
         if self.copies.remove(path).is_some() {
-            let journals = policy::journals_of(path);
+            let journals = journals_of(path);
             self.released.extend(journals.into_iter().filter(|journal| self.waiting.contains_key(journal)));
         }
     }
@@ -66,20 +65,14 @@ impl Dependencies {
 fn provides(Action { path, step }: &Action, items: &Items) -> Option<Vec<(Side, Need)>> {
     let Step::Copy(side) = *step else { return None };
     let source = items[path].now[side.other()]?;
-    Some(
-        policy::provided_by(path, source.size)
-            .map(Need::Content)
-            .chain(moved(source))
-            .map(|need| (side, need))
-            .collect(),
-    )
+    Some(provided_by(path, source.size).map(Need::Content).chain(moved(source)).map(|need| (side, need)).collect())
 }
 
 fn needs(action: &Action, items: &Items) -> Vec<(Side, Need)> {
     let (Step::Copy(side) | Step::Delete(side)) = action.step else { return Vec::new() };
     let path = &action.path;
     let file = items[path].before(side.other()).filter(|_| action.is_delete()).and_then(moved);
-    let content = policy::required_by(path, action.is_delete()).into_iter().map(Need::Content);
+    let content = required_by(path, action.is_delete()).into_iter().map(Need::Content);
     content.chain(file).map(|need| (side, need)).collect()
 }
 

@@ -1,8 +1,7 @@
 //! Delays the uploads from a new directory while it grows, because its ignore file may come last.
 
 use crate::local::Disk;
-use crate::model::policy::is_git_metadata;
-use crate::model::{Item, Items, RelPath, Scope, Side, Stamp, host};
+use crate::model::{Item, Items, RelPath, Scope, Side, Stamp, host, is_git_metadata};
 use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

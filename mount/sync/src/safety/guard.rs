@@ -7,8 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::model::RelPath;
-use crate::model::policy::{FEW_FILES, WINDOW, is_many};
+use crate::model::{FEW_FILES, RelPath, WINDOW, is_many};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -196,7 +195,7 @@ impl Guard {
             || shares.any(|(share, _)| count_files(share.below(&self.pending)) > 0);
         let adds_up = older > 0 && is_many(older + earlier, left + earlier);
         if is_mass || adds_up {
-            self.last_held = Some((now, common_directory(&self.pending)));
+            self.last_held = Some((now, RelPath::common_directory(files_of(&self.pending))));
         }
         let is_held = is_held || is_mass || adds_up;
         if is_held {
@@ -235,10 +234,8 @@ impl Burst {
     }
 }
 
-fn common_directory(paths: &Paths) -> RelPath {
-    let files = || paths.iter().filter(|(_, kind)| **kind == Deletion::File).map(|(path, _)| path);
-    let first = files().next().cloned().unwrap_or_default();
-    first.parent().ancestry().find(|dir| files().all(|path| path.is_within(dir))).unwrap_or_default()
+fn files_of(paths: &Paths) -> impl Iterator<Item = &RelPath> + Clone {
+    paths.iter().filter(|(_, kind)| **kind == Deletion::File).map(|(path, _)| path)
 }
 
 fn count_files<'a>(paths: impl IntoIterator<Item = (&'a RelPath, &'a Deletion)>) -> u64 {

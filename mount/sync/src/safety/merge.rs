@@ -2,7 +2,7 @@
 //!
 //! Only the doubtful part of the base is dropped, so equal files need no transfer.
 
-use super::guard::Guard;
+use super::Guard;
 use crate::local::{Disk, stat};
 use crate::model::{Item, Items, RelPath, Side, Skip};
 use crate::plan::{Action, Plan, Step, plan};

@@ -2,22 +2,31 @@
 
 use super::Scan;
 use crate::local::{Disk, stat};
-use crate::model::{Decision, FileId, Item, Items, Node, RelPath, Side};
+use crate::model::{Decision, FileId, Item, Items, Node, Reason, RelPath, Remedy, Side};
 use crate::plan::renames;
-use crate::privacy::withheld::{Cause, Withheld};
+use crate::privacy::{Cause, Withheld};
 use crate::remote::Namespaces;
 use crate::state::{Snapshot, State, Update};
 use anyhow::Result;
 use proto::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 
-const CURRENT_PATH: &str = "a share has this path, but this is another directory; rename it with `mv` to keep it private, \
-                            or run kfs sync with --allow-uploads --hold PATH to make it the share's content";
-const REPLACED: &str = "another directory has replaced this share; run kfs sync with --allow-uploads --hold PATH to make it \
-                        the share's content, or with --undo-deletes --hold PATH to get the share's files back and keep \
-                        the new ones private";
-const LAST_PATH: &str = "a share had this path or name, but this is another directory; create its remote path with \
-                         `kfs mkdir` to keep it private, or run kfs sync with --allow-uploads --hold PATH to share it as before";
+const JOIN: (&str, Remedy) = ("make it the share's content", Remedy::Answer(Decision::Upload));
+const CURRENT_PATH: Reason = Reason {
+    kind: "share_path",
+    why: "a share has this path, but this is another directory",
+    remedies: &[("keep it private", Remedy::Advice("rename it")), JOIN],
+};
+const REPLACED: Reason = Reason {
+    kind: "share_replaced",
+    why: "another directory has replaced this share",
+    remedies: &[("get the share's files back and keep the new ones private", Remedy::Answer(Decision::Undo)), JOIN],
+};
+const LAST_PATH: Reason = Reason {
+    kind: "former_share_path",
+    why: "a share had this path or name, but this is another directory",
+    remedies: &[("keep it private", Remedy::Command("kfs mkdir")), JOIN],
+};
 
 #[derive(Default)]
 pub struct Joins {

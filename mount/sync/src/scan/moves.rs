@@ -6,21 +6,20 @@
 mod edited;
 mod local;
 mod saved;
-pub mod successors;
 pub mod unfinished;
 pub mod unsent;
 
 use super::Scan;
-use crate::events::departures::{Departure, Targets};
-use crate::events::watcher::LocalWatcher;
+use crate::events::{Departure, LocalWatcher, Targets};
 use crate::local::{Disk, stat};
 use crate::model::host::{Fault, has_fault};
-use crate::model::{FileId, Item, Items, Node, NodeKey, Places, RelPath, Scope, Side, Skip, is_pruned, policy};
+use crate::model::{
+    FileId, Item, Items, Node, NodeKey, Places, RelPath, Scope, Side, Skip, is_pruned, is_reserved, is_routine,
+};
 use crate::privacy::pauses::awaits_link;
 use crate::remote::{Namespaces, search};
-use crate::state::{Checkpoints, Pairing, Snapshot};
+use crate::state::{Meta, Pairing, Snapshot};
 use anyhow::Result;
-use proto::Ino;
 use unfinished::Unfinished;
 
 /// On `side`, the node that the base has at `from` is now at `to`.
@@ -50,20 +49,18 @@ pub struct Finder<'a> {
     /// The moves that an earlier process has watched.
     pub inherited: &'a Targets,
     pub watcher: Option<&'a LocalWatcher>,
-    pub root: Option<Ino>,
-    /// The side that the folder never changes.
-    pub frozen: Option<Side>,
-    /// Whether sync is merging, so that a missing file is no evidence of a move.
-    pub is_merge: bool,
+    pub meta: Meta,
     pub pairing: &'a Pairing,
-    pub checkpoints: Checkpoints,
+    /// The last time at which no synced file was missing.
+    pub complete_nanos: i64,
 }
 
 impl Finder<'_> {
     /// Returns the moves, sorted by their source.
     pub async fn run(&self, items: &mut Items) -> Result<Vec<Move>> {
         let mut moves = Vec::new();
-        for side in Side::BOTH.into_iter().filter(|side| self.frozen != Some(side.other())) {
+        for side in Side::BOTH.into_iter().filter(|side| self.pairing.choices.direction.frozen() != Some(side.other()))
+        {
             if side == Side::Remote {
                 saved::follow(self.remote, self.base, items).await?;
             }
@@ -74,7 +71,8 @@ impl Finder<'_> {
                     base.nodes.local.id = FileId::NONE;
                 }
             }
-            if side == Side::Local && !self.is_merge {
+            // In a merge, a missing file is no evidence of a move.
+            if side == Side::Local && self.meta.merge.is_none() {
                 moves.extend(self.edited_moves(items, &moves)?);
             }
         }
@@ -82,7 +80,7 @@ impl Finder<'_> {
         Ok(moves)
     }
 
-    async fn on_side(&self, items: &Items, side: Side) -> Result<Vec<Move>> {
+    async fn on_side(&self, items: &mut Items, side: Side) -> Result<Vec<Move>> {
         let (mut missing, mut moves) = (self.departures(items, side)?, Vec::new());
         let searches = !has_fault(Fault::HalfSeenMoveCopies);
         for (to, item) in items.iter().filter(|(_, item)| item.has_new_id(side)) {
@@ -94,39 +92,50 @@ impl Finder<'_> {
             moves.extend(from.map(|from| Move { side, key: node.key(), from, to: to.clone() }));
         }
         // These files come and go too often for a search.
-        missing.retain(|_, path| searches && !policy::is_routine(path, |other| self.disk.join(other).exists()));
+        missing.retain(|_, path| searches && !is_routine(path, |other| self.disk.join(other).exists()));
         let found = match side {
-            Side::Local => self.search_disk(missing),
+            Side::Local => self.search_disk(items, missing),
             Side::Remote => {
-                let found = search::nodes(self.remote, self.root, items, &missing).await?;
+                let found = search::nodes(self.remote, self.meta.root, items, &missing).await?;
                 found.into_iter().map(|(key, to)| Move { side, key, from: missing[&key].clone(), to }).collect()
             }
         };
         for Move { key, from, to, .. } in found {
-            // After a copy, only the deletion of the old name is left.
-            let is_synced = self.base.get(&to)?.is_some_and(|base| base.nodes[side].key() == key);
-            if !is_synced && !policy::is_reserved(to.name()) {
+            if !self.is_synced(side, key, &to)? {
                 moves.push(Move { side, key, from, to });
             }
         }
         Ok(moves)
     }
 
-    fn search_disk(&self, mut missing: Places) -> Vec<Move> {
+    fn search_disk(&self, items: &mut Items, mut missing: Places) -> Vec<Move> {
         let targets = self.unfinished.targets();
         missing.retain(|_, path| targets.contains_key(&*path) || self.departure(path) != Some(Departure::Deleted));
-        let mut found = local::search(self.disk, &missing);
-        // A save gives a file a new id, but it is still the file that was moved there.
-        let saved = |old: NodeKey, from: &RelPath| {
-            let to = *targets.get(from)?;
-            let node = stat(&self.disk.locate(to).ok()?).ok()?;
-            (node.kind == old.kind && !node.is_dir()).then(|| (node.key(), to.clone()))
-        };
-        let moves = missing.into_iter().filter_map(|(key, from)| {
-            let (key, to) = found.remove_entry(&key).or_else(|| saved(key, &from))?;
-            Some(Move { side: Side::Local, key, from, to })
-        });
-        moves.collect()
+        let mut found = local::search(self.disk, &missing, self.complete_nanos);
+        let mut moves = Vec::new();
+        for (old, from) in missing {
+            let saved = || self.saved_at(old, targets.get(&from)?);
+            let is_copy = |(path, node): &(RelPath, Node)| self.may_be_unsynced_copy(old, path, *node);
+            if let Some((key, to)) = found.places.remove_entry(&old).or_else(saved) {
+                moves.push(Move { side: Side::Local, key, from, to });
+            } else if found.namesakes.get(from.name()).into_iter().flatten().any(is_copy) {
+                items.entry(from).and_modify(|item| item.has_unsynced_namesake = true);
+            }
+        }
+        moves
+    }
+
+    /// The file at a known target of `old`. A save gives it a new id, but it is still the file that was moved there.
+    fn saved_at(&self, old: NodeKey, to: &RelPath) -> Option<(NodeKey, RelPath)> {
+        let node = stat(&self.disk.locate(to).ok()?).ok()?;
+        (node.kind == old.kind && !node.is_dir()).then(|| (node.key(), to.clone()))
+    }
+
+    /// Whether a missing file may have been saved, and then moved to this place, where sync does not look.
+    fn may_be_unsynced_copy(&self, old: NodeKey, path: &RelPath, node: Node) -> bool {
+        (node.kind == old.kind && node.id.birth_nanos >= old.id.birth_nanos)
+            && !self.pairing.reaches(self.disk, path, false)
+            && self.base.paths_of(Side::Local, node).is_ok_and(|paths| paths.is_empty())
     }
 
     /// The nodes that have left their path, and are not synced under another.
@@ -172,6 +181,11 @@ impl Finder<'_> {
             }
         }
         Ok(needs_proof)
+    }
+
+    /// Whether a move has nothing left to send but the deletion of its old name, as after a copy.
+    fn is_synced(&self, side: Side, key: NodeKey, to: &RelPath) -> Result<bool> {
+        Ok(is_reserved(to.name()) || self.base.get(to)?.is_some_and(|base| base.nodes[side].key() == key))
     }
 
     fn departure(&self, path: &RelPath) -> Option<Departure> {

@@ -1,7 +1,7 @@
 //! Lists the remote side of directories, many with one request.
 
 use super::{Dir, Entries, Entry};
-use crate::model::policy::is_reserved;
+use crate::model::is_reserved;
 use crate::remote::{Namespace, Namespaces};
 use kfs_engines::remote::place::is_link_target;
 use kfs_engines::remote::{RemoteError, wrong};

@@ -5,20 +5,16 @@ use super::moves::unfinished::{self, Unfinished};
 use super::moves::unsent::UnsentMoves;
 use super::moves::{Coverage, Finder, Move};
 use super::{Scan, Scanner};
-use crate::events::Events;
-use crate::events::freshness::{FeedEvents, Freshness};
-use crate::events::retry::Retries;
-use crate::events::watcher::LocalWatcher;
+use crate::events::{Events, FeedEvents, Freshness, LocalWatcher, Retries};
 use crate::local::{Disk, stat};
 use crate::model::host::{Fault, has_fault};
-use crate::model::{Decision, Items, Pause, RelPath, Scope, Selection, Side, Skip, policy, with_path};
+use crate::model::{
+    Decision, Item, Items, Pause, Reason, RelPath, Remedy, Scope, Selection, Side, Skip, is_reserved, with_path,
+};
 use crate::plan::Plan;
-use crate::privacy::lookout::Lookout;
-use crate::privacy::pauses;
-use crate::privacy::sources::Sources;
-use crate::privacy::withheld::Withheld;
+use crate::privacy::{Lookout, Sources, Withheld, pauses};
 use crate::remote::Namespaces;
-use crate::state::{Merge, Note, Pairing, Snapshot, State, Update};
+use crate::state::{Checkpoints, Merge, Note, Pairing, Snapshot, State, Update};
 use anyhow::Result;
 use kfs_engines::report::Reporter;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +31,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SCANS: usize = 5;
 /// Further skipped paths of one round appear only in the status.
 const MAX_NOTICES: usize = 20;
-const RENAME_WAITS: &str =
-    "it was renamed to a path where you have unselected files; move those away, or add that path to --only";
-const NAME_TAKEN: &str =
-    "a selected path was renamed to this one, where you have unselected files; add it to --only to merge them";
+const RENAME_WAITS: Reason = Reason {
+    kind: "rename_waits",
+    why: "another machine has renamed a selected path to one where you have unselected files",
+    remedies: &[
+        ("keep them private", Remedy::Advice("move them away")),
+        ("merge them", Remedy::Advice("add the new path to --only")),
+    ],
+};
 
 /// The result of a round's scans.
 pub struct Findings {
@@ -52,7 +52,7 @@ pub struct Survey {
     pub freshness: Freshness,
     pub unfinished: Unfinished,
     pub unsent: Rc<UnsentMoves>,
-    /// Ignored paths that were synced before.
+    /// Ignored paths that were synced before, and deleted ones that stay for the sake of ignored files.
     pub ignored: BTreeSet<RelPath>,
     reporter: Arc<dyn Reporter>,
     watcher: Option<LocalWatcher>,
@@ -60,7 +60,7 @@ pub struct Survey {
     withheld: Withheld,
     joins: Joins,
     pub conflicts: BTreeSet<RelPath>,
-    pub skipped: BTreeMap<RelPath, &'static str>,
+    pub skipped: BTreeMap<RelPath, Reason>,
     /// For each paused tree, the files that it keeps in the base.
     paused: BTreeMap<RelPath, u64>,
     /// When the last full scan ended, and how long it took.
@@ -129,37 +129,23 @@ impl Survey {
         retries: &mut Retries,
     ) -> Result<Findings> {
         let (started, is_full) = (Instant::now(), scope.is_everything());
-        let (base, root, frozen) = (&state.snapshot()?, state.meta().root, pairing.choices.direction.frozen());
-        let checkpoints = state.load(Note::Checkpoints)?;
+        let (base, meta) = (&state.snapshot()?, state.meta());
+        let complete_nanos = state.load::<Checkpoints>(Note::Checkpoints)?.complete_nanos;
         let inherited = &self.unsent.inherited().clone();
         // A merge has to see every deletion.
-        let is_merge = state.meta().merge.is_some();
-        let (mut prunes, mut scans) = (!is_merge, 0);
+        let (mut prunes, mut scans) = (meta.merge.is_none(), 0);
         let (scan, moves) = loop {
             let Survey { watcher, sources, withheld, freshness, .. } = &mut *self;
             let (watcher, found) = (watcher.as_mut(), Scan::default());
             let scanner = Scanner { disk, pairing, sources, withheld, base, freshness, prunes, watcher, scope, found };
-            let mut scan = scanner.run(remote, root).await?;
+            let mut scan = scanner.run(remote, meta.root).await?;
             remote.links.scanned(&scan.items);
-            self.sources.scanned(scope, std::mem::take(&mut scan.links));
+            self.sources.scanned(scope, std::mem::take(&mut scan.links), std::mem::take(&mut scan.git_dirs));
             scan.corrections.extend(pauses::apply(&mut scan.items, &self.sources, disk, base));
             let (unfinished, watcher) = (&self.unfinished, self.watcher.as_ref());
-            let mut moves = Finder {
-                disk,
-                unfinished,
-                inherited,
-                watcher,
-                remote,
-                base,
-                scope,
-                root,
-                frozen,
-                is_merge,
-                pairing,
-                checkpoints,
-            }
-            .run(&mut scan.items)
-            .await?;
+            let finder =
+                Finder { disk, unfinished, inherited, watcher, remote, base, scope, meta, pairing, complete_nanos };
+            let mut moves = finder.run(&mut scan.items).await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
@@ -171,17 +157,14 @@ impl Survey {
                 if !is_missed && would_publish(&pairing.choices.only, found, disk) {
                     // The old path stays, so that each scan finds the move and asks again.
                     scan.leave_out(&found.from);
-                    scan.skipped.extend([(found.from.clone(), RENAME_WAITS), (found.to.clone(), NAME_TAKEN)]);
+                    scan.skipped.extend([(found.from.clone(), RENAME_WAITS), (found.to.clone(), RENAME_WAITS)]);
                 } else if is_missed || follow(&mut pairing.choices.only, found, ends) {
                     unscanned.extend([found.from.clone(), found.to.clone()]);
                 }
             }
             // A new file may be a copy of one that has just lost its rule in a moved directory.
-            if scan
-                .items
-                .values()
-                .any(|item| item.is_new_locally() && item.now.local.is_some_and(|node| !node.is_dir()))
-            {
+            let is_new_file = |item: &Item| item.is_new_locally() && item.now.local.is_some_and(|node| !node.is_dir());
+            if scan.items.values().any(is_new_file) {
                 for (dir, _) in scan.items.iter().filter(|(_, item)| item.is_pruned) {
                     prunes = false;
                     unscanned.insert(dir.clone());
@@ -190,7 +173,7 @@ impl Survey {
             scans += 1;
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
-                let (is_copy, withheld) = (state.meta().merge == Some(Merge::CopiedFolder), &mut self.withheld);
+                let (is_copy, withheld) = (meta.merge == Some(Merge::CopiedFolder), &mut self.withheld);
                 self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
                 let moved = BTreeSet::from_iter(moves.iter().map(|found| &found.to));
                 withheld.find_copies(scope, &scan.items, &moved, disk).into_iter().for_each(|path| scan.withhold(path));
@@ -199,8 +182,9 @@ impl Survey {
             }
             unscanned.into_iter().for_each(|tree| scope.add_tree(tree));
         };
-        let Scan { items, errors, mut skipped, conflicts, corrections, .. } = scan;
+        let Scan { mut items, errors, mut skipped, conflicts, corrections, .. } = scan;
         disk.check_root()?;
+        self.sources.mark_needed(&mut items, pairing.choices.direction.frozen());
         if is_full {
             self.full_scan = (Instant::now(), started.elapsed());
         }
@@ -208,8 +192,9 @@ impl Survey {
         errors.iter().for_each(|(path, error)| retries.fail(path, error, Duration::ZERO));
         self.ignored.retain(|path| !scope.covers(path));
         for (path, item) in items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.base.is_some()) {
-            if item.pause == Some(Pause::ForeignRule) && item.both().is_some() {
-                skipped.insert(path.clone(), pauses::FOREIGN_RULE);
+            // Everyone who uses git expects its rules to change.
+            if item.pause == Some(Pause::ForeignRule) && item.both().is_some() && !self.sources.obeys_git(path) {
+                skipped.insert(path.clone(), pauses::FOREIGN_RULE.into());
             } else {
                 self.ignored.insert(path.clone());
             }
@@ -227,6 +212,8 @@ impl Survey {
     }
 
     pub fn planned(&mut self, scope: &Scope, items: &Items, plan: &Plan, moves: Vec<Move>) {
+        let kept = BTreeSet::from_iter(plan.kept.iter().cloned());
+        self.ignored.extend(kept.iter().filter(|path| !kept.contains(&path.parent())).cloned());
         for path in self.unfinished.planned(scope, items, plan, moves) {
             self.reporter.notice(format!("skipped {path}: {}", unfinished::REASON));
         }
@@ -255,10 +242,6 @@ impl Survey {
         let (ended, took) = self.full_scan;
         ended
             + if self.warning().is_some() { (took * 20).clamp(POLL_INTERVAL, RESCAN_INTERVAL) } else { RESCAN_INTERVAL }
-    }
-
-    pub fn watcher(&self) -> Option<&LocalWatcher> {
-        self.watcher.as_ref()
     }
 
     /// Why sync has to poll.
@@ -292,7 +275,7 @@ impl Survey {
 /// Makes the selection follow a move. Returns whether it has grown.
 fn follow(only: &mut Selection, Move { side, from, to, .. }: &Move, ends: [Coverage; 2]) -> bool {
     let can_sync = matches!(ends, [Coverage::Scanned, Coverage::Scanned | Coverage::Skipped(Skip::Unselected)]);
-    if !can_sync || to.ancestry().any(|path| policy::is_reserved(path.name())) {
+    if !can_sync || to.ancestry().any(|path| is_reserved(path.name())) {
         return false;
     }
     // What others move out of a selected directory leaves this machine, but the user's own moves have to be sent.

@@ -109,11 +109,11 @@ fn an_ignore_file_that_was_emptied_before_the_last_boot_uncovers_nothing() {
 }
 
 #[test]
-fn an_ignore_file_with_a_flipped_bit_is_not_uploaded() {
+fn an_ignore_file_that_changes_without_a_new_time_is_not_uploaded() {
     Laptop::test(async |laptop| {
         let before = laptop.server().await;
         for text in ["*.kex", r"*.ke\371"] {
-            laptop.sh(&format!("echo secret >my.key; printf '{text}\n' >.kfsignore; touch -d @1600003600 .kfsignore"));
+            laptop.sh(&format!("echo secret >my.key; cp -p .kfsignore ../old; printf '{text}\n' >.kfsignore; touch -r ../old .kfsignore"));
             assert_eq!(laptop.sync().await.paths("errors"), [".kfsignore".into()]);
             assert_eq!(laptop.server().await, before);
         }

@@ -76,6 +76,7 @@ impl Device {
             init,
             once,
             dry_run: false,
+            gitignore: false,
             requests: Vec::new(),
             own_files: Box::new(move || OwnFiles(key_file.iter().map(|file| (file.clone(), Kind::Secret)).collect())),
             config_files: Vec::new(),
@@ -143,8 +144,17 @@ impl Device {
     pub fn is_idle(&self) -> bool {
         self.process.as_ref().is_some_and(|process| !process.once && process.monitor.events.is_empty())
             && matches!(self.phase(), Phase::Synced | Phase::Incomplete)
+            && !self.works_beside_question()
             && !self.link.is_stalled()
             && self.kernel.inotify(&self.root).is_idle()
+    }
+
+    /// A question makes the state `incomplete` while other paths are still on their way.
+    fn works_beside_question(&self) -> bool {
+        let report = self.process.as_ref().map(|process| process.monitor.report());
+        report.is_some_and(|it| {
+            it.pending.count > 0 && it.problem.is_none() && it.errors.count == 0 && it.held_deletions == 0
+        })
     }
 
     pub fn status(&self) -> Status {
@@ -182,6 +192,27 @@ impl Status {
 
     pub fn direction(&self) -> Direction {
         serde_json::from_value(self.0["direction"].clone()).unwrap()
+    }
+
+    /// Each as `KIND: PATH, PATH`.
+    pub fn questions(&self) -> Vec<String> {
+        let line = |it: &Value| {
+            let paths = Vec::from_iter(it["paths"].as_array().unwrap().iter().filter_map(Value::as_str));
+            format!("{}: {}", it["kind"].as_str().unwrap(), paths.join(", "))
+        };
+        self.0["questions"].as_array().unwrap().iter().map(line).collect()
+    }
+
+    /// Those of all questions.
+    pub fn commands(&self) -> Vec<String> {
+        let answers = self.0["questions"].as_array().unwrap().iter().flat_map(|it| it["answers"].as_array().unwrap());
+        let commands = answers.filter_map(|it| it["command"].as_str());
+        commands.map(|command| command.replace(self.0["folder"].as_str().unwrap(), "DIR")).collect()
+    }
+
+    /// Whether more than questions about private files and moves keeps the folder from being up to date.
+    pub fn is_stuck(&self) -> bool {
+        self.has_hold() || !self.paths("errors").is_empty() || !self.0["problem"].is_null()
     }
 
     pub fn has_hold(&self) -> bool {

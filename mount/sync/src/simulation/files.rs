@@ -1,5 +1,6 @@
 //! Snapshots of a local or remote tree. They use none of sync's own scanning or matching.
 
+use super::users::{FILLER_BYTES, PADDING, fill};
 use crate::model::{Hash, IGNORE_FILE, RelPath, hash};
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
@@ -16,9 +17,6 @@ pub const LINKED_RULES: &str = ".kfsignore-linked";
 pub const EXTRACTED: &str = "extracted";
 /// Starts the text of an edit that keeps none of the content.
 pub const REWRITTEN: &str = "W";
-const PADDING: u8 = b'#';
-
-const FILLER_BYTES: usize = 14;
 
 pub type Files = BTreeMap<RelPath, Entry>;
 
@@ -63,10 +61,7 @@ impl fmt::Debug for Content {
 pub fn padded(text: &str, size: usize, old: Option<&Entry>) -> Vec<u8> {
     let old = old.filter(|_| !text.starts_with(REWRITTEN));
     let kept = old.and_then(|entry| entry.content.as_ref()).map(|content| content.filler.clone());
-    let line = [kept.unwrap_or_else(|| hash(text.as_bytes())[..FILLER_BYTES].to_vec()), vec![b'\n']].concat();
-    let mut bytes = [text.as_bytes(), &[PADDING, b'\n'], &line.repeat(size.div_ceil(line.len()))].concat();
-    bytes.truncate(size.max(text.len()));
-    bytes
+    fill(text, size, kept)
 }
 
 pub fn read(root: &Path) -> Files {

@@ -82,13 +82,13 @@ fn a_slow_extraction_waits_for_its_ignore_file() {
 
 #[test]
 fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
-    for (target, answer) in [("club/other", Answer::AllowDeletes), ("club/z.key", Answer::UndoDeletes)] {
+    for (target, answer) in [("club", Answer::AllowDeletes), ("work/done.key", Answer::UndoDeletes)] {
         Laptop::test(async |laptop| {
             laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
             laptop.settle().await.unwrap();
-            laptop.sh(&format!("seq 9999 >new; mv new work/b; mv work/b {target}"));
+            laptop.sh(&format!("mkdir -p {target}; seq 9999 >new; mv new work/b; mv work/b {target}"));
             for _ in 0..2 {
-                assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
+                assert_eq!(laptop.sync().await.questions(), ["may_have_moved: work/b"]);
                 assert!(laptop.server().await.contains("work/b=B"));
             }
             assert_eq!(laptop.answer(answer).await.named(), []);
@@ -98,15 +98,142 @@ fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
 }
 
 #[test]
+fn a_watched_move_of_a_saved_file_to_an_ignored_name_keeps_the_old_one() {
+    Laptop::test(async |laptop| {
+        laptop.settle().await.unwrap();
+        laptop.sh("seq 9999 >new; mv new work/b; mv work/b club/z.key");
+        for _ in 0..2 {
+            assert_eq!(laptop.sync().await.questions(), ["moved_to_unsynced: work/b"]);
+            assert!(laptop.server().await.contains("work/b=B"));
+        }
+    });
+}
+
+#[test]
 fn a_saved_and_moved_file_stays_until_the_quota_admits_it() {
     Laptop::test(async |laptop| {
         laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
-        laptop.sh("seq 200000 | cat work/b - >club/other; rm work/b");
-        assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
+        laptop.settle().await.unwrap();
+        laptop.sh("seq 200000 >new; mv new work/b; mv work/b club/e");
+        assert_eq!(laptop.sync().await.paths("errors"), ["club/e".into()]);
         assert!(laptop.server().await.contains("work/b=B"));
         laptop.cluster.set_quota(User::Alice, None).await.unwrap();
         assert_eq!(laptop.sync().await.named(), []);
         assert!(!laptop.server().await.contains("work/b="));
+    });
+}
+
+#[test]
+fn a_file_that_leaves_the_folder_is_deleted_beside_unrelated_new_files() {
+    for is_watched in [false, true] {
+        Laptop::test(async |laptop| {
+            if is_watched {
+                laptop.settle().await.unwrap();
+            }
+            laptop.sh("mv work/b ../trashed; mkdir -p club/x.key/node_modules; seq 9 | tee club/new.key club/x.key/node_modules/b");
+            assert_eq!(laptop.sync().await.named(), []);
+            assert!(!laptop.server().await.contains("work/b="));
+        });
+    }
+}
+
+#[test]
+fn a_deleted_directory_stays_deleted_and_its_ignored_files_stay_private() {
+    for rules in [
+        "echo env >.kfsignore",
+        "echo env >rules; ln -s rules .kfsignore",
+        "echo env >.gitignore; touch ../.kfsignore-git",
+    ] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("cd work; {rules}; echo secret >env"));
+            laptop.settle().await.unwrap();
+            let files = laptop.remote.read().await.unwrap().alice;
+            laptop.remote.edit(&Edit::Remove("work".into()), &files).await.unwrap();
+            for script in ["test ! -e work/b; echo secret >>work/env", "mkdir -p work/old; echo secret >work/old/env"] {
+                let status = laptop.sync().await;
+                assert!(status.questions().is_empty() && status.paths("ignored") == ["work".into()], "{status}");
+                assert!(!laptop.server().await.contains("work"), "{rules}");
+                laptop.sh(script);
+            }
+            // The new directory brings it back, with its rules.
+            assert_eq!(laptop.sync().await.named(), []);
+            let server = laptop.server().await;
+            assert!(server.contains("ignore=") && server.contains("=env") && !server.contains("secret"), "{server}");
+        });
+    }
+}
+
+#[test]
+fn a_confirmed_deletion_is_held_only_on_the_machines_of_other_users() {
+    for (user, dir, is_held) in
+        [(User::Alice, "old", false), (User::Alice, "team/old", false), (User::Bob, "team/old", true)]
+    {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("mkdir {dir}; touch {dir}/{{1..20}}"));
+            laptop.sync().await;
+            let mut other = laptop.other_device(user);
+            for script in [":", &format!("rm -r {dir}")] {
+                laptop.sh(script);
+                assert_eq!(laptop.sync().await.has_hold(), script != ":");
+                laptop.answer(Answer::AllowDeletes).await;
+                std::mem::swap(&mut laptop.device, &mut other);
+                assert_eq!(laptop.sync().await.has_hold(), script != ":" && is_held, "{user:?} {dir}");
+                std::mem::swap(&mut laptop.device, &mut other);
+            }
+        });
+    }
+}
+
+#[test]
+fn one_answer_ends_the_holds_of_an_unconfirmed_deletion_on_all_machines() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch club/{1..20}");
+        laptop.sync().await;
+        let first = laptop.other_device(User::Alice);
+        let mut first = std::mem::replace(&mut laptop.device, first);
+        laptop.sync().await;
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.edit(&Edit::Remove("club".into()), &files).await.unwrap();
+        assert_eq!(laptop.settle().await.unwrap().questions(), ["mass_deletion: club"]);
+        std::mem::swap(&mut laptop.device, &mut first);
+        assert!(laptop.sync().await.has_hold());
+        laptop.answer(Answer::AllowDeletes).await;
+        laptop.device = first;
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.sh("test ! -e club");
+    });
+}
+
+#[test]
+fn every_machine_obeys_gitignore_before_its_first_upload() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch .kfsignore-git; printf 'logs\n.*\n' >.gitignore; printf 'env\\n!*.key\\n' >work/.gitignore; echo '!.git' >>.kfsignore
+            mkdir -p logs work/.git/logs; echo secret | tee logs/a work/env work/a.key; echo reflog >work/.git/logs/HEAD");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.device = laptop.other_device(User::Alice);
+        laptop.sh("mkdir -p work/deep; echo secret | tee work/env work/deep/env");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.sh("rm .kfsignore-git");
+        assert_eq!(laptop.sync().await.questions(), ["rule_ended: work/deep/env, work/env"]);
+        let server = laptop.server().await;
+        assert!(server.contains("reflog") && !server.contains("secret"), "{server}");
+    });
+}
+
+#[test]
+fn an_edit_of_a_rule_counts_once_its_file_is_closed() {
+    Laptop::test(async |laptop| {
+        laptop.sh("echo manual >my.key; echo secret >my.pem; echo '*.pem' >>.kfsignore");
+        laptop.settle().await.unwrap();
+        let mut file = std::fs::File::create(laptop.device.root.join(".kfsignore")).unwrap();
+        laptop.kernel.notice_changes(&laptop.device.root);
+        sleep_ms(5000).await;
+        std::io::Write::write_all(&mut file, b"*.pem\n").unwrap();
+        drop(file);
+        laptop.sh("touch -d @1600003600 .kfsignore");
+        assert_eq!(laptop.sync().await.named(), []);
+        let server = laptop.server().await;
+        assert!(server.contains("manual") && !server.contains("secret"), "{server}");
     });
 }
 
@@ -212,13 +339,28 @@ fn copies_of_a_private_file_wait_for_their_own_answers() {
 }
 
 #[test]
+fn the_commands_of_a_question_answer_no_other() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch {1..11}.key; echo secret >work/my.key; echo '*.key' >work/.kfsignore");
+        laptop.sync().await;
+        laptop.sh("rm .kfsignore");
+        assert_eq!(laptop.sync().await.commands(), ["kfs sync DIR --once --allow-uploads"]);
+        laptop.sh("cp work/my.key work/my.key2");
+        let commands = laptop.sync().await.commands();
+        assert_eq!(Vec::from_iter(commands.iter().map(|command| command.matches("--hold").count())), [1, 11]);
+        laptop.sh("rm -r a club team work/[bco]*");
+        assert!(laptop.sync().await.commands()[0].contains("--allow-deletes --hold . --hold club"));
+    });
+}
+
+#[test]
 fn doubtful_deletions_are_answered_one_by_one() {
     Laptop::test(async |laptop| {
         laptop.sh("mkdir new.key; cp a work/b club/e new.key; rm a work/b club/e");
-        assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 3);
+        assert_eq!(laptop.settle().await.unwrap().questions(), ["may_have_moved: a, club/e, work/b"]);
         laptop.device.answer_at("a", Decision::Allow);
         laptop.device.answer_at("work", Decision::Undo);
-        assert_eq!(laptop.sync().await.named(), ["club/e".into()]);
+        assert_eq!(laptop.sync().await.questions(), ["may_have_moved: club/e"]);
         laptop.sh("test -e work/b");
         assert!(!laptop.server().await.contains("/a="));
     });
@@ -267,18 +409,14 @@ fn build_output_needs_no_answer_after_a_checkout() {
 }
 
 #[test]
-fn neither_a_lookalike_nor_git_explains_a_move_to_an_ignored_path() {
-    for script in ["cp b template; mv b done.key/", "git mv b done.key/"] {
-        Laptop::test(async |laptop| {
-            laptop.sh("cd work; mkdir done.key; git init -q --template=; git add .");
-            laptop.sync().await;
-            laptop.sh(&format!("cd work; sed -i s/B/final/ b; {script}"));
-            assert_eq!(laptop.settle().await.unwrap().named(), ["work/b".into()], "{script}");
-            assert!(laptop.server().await.contains("work/b=B"));
-            laptop.device.answer_at("work/b", Decision::Allow);
-            assert_eq!(laptop.sync().await.named(), []);
-        });
-    }
+fn a_lookalike_does_not_explain_a_move_to_an_ignored_path() {
+    Laptop::test(async |laptop| {
+        laptop.sh("cd work; mkdir done.key; sed -i s/B/final/ b; cp b template; mv b done.key/");
+        assert_eq!(laptop.settle().await.unwrap().questions(), ["may_have_moved: work/b"]);
+        assert!(laptop.server().await.contains("work/b=B"));
+        laptop.device.answer_at("work/b", Decision::Allow);
+        assert_eq!(laptop.sync().await.named(), []);
+    });
 }
 
 #[test]
@@ -317,35 +455,6 @@ fn a_selection_that_cannot_follow_a_rename_keeps_asking() {
         assert_eq!(laptop.sync().await.named(), []);
         laptop.sh("test -e other/e");
         assert!(!laptop.server().await.contains("secret"));
-    });
-}
-
-#[test]
-fn a_watched_deletion_waits_for_a_copy_that_is_not_uploaded() {
-    Laptop::test(async |laptop| {
-        laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
-        laptop.sh("cd work; mkdir done.key; for n in 1 2 3 4 5 6; do echo $n | sha256sum >r$n; done");
-        laptop.settle().await.unwrap();
-        laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
-        laptop.sh("cd work; cp r1 done.key/x; cp r2 ../club/; seq 30000 | cat r3 - >big; rm r1 r2 r3 r6");
-        assert_eq!(laptop.settle().await.unwrap().paths("skipped").len(), 3);
-        laptop.sh("cd work; gzip r4; mv r4.gz done.key; tar czf done.key/old.tgz r5; rm r5");
-        for _ in 0..2 {
-            let status = laptop.sync().await;
-            assert_eq!(status.paths("skipped").len(), 5, "{status}");
-            assert!(status.to_string().contains("--allow-deletes --hold work/r1 "), "{status}");
-            assert_eq!(laptop.server().await.matches("work/r").count(), 5);
-        }
-    });
-}
-
-#[test]
-fn a_compressed_document_that_is_saved_and_filed_away_stays_on_the_server() {
-    Laptop::test(async |laptop| {
-        laptop.sh("mkdir done.key; echo first >draft.odt");
-        laptop.sync().await;
-        laptop.sh("rm draft.odt; echo unlike >done.key/final.odt");
-        assert_eq!(laptop.sync().await.named(), ["draft.odt".into()]);
     });
 }
 
@@ -395,7 +504,7 @@ fn only_a_deliberate_copy_of_an_ignored_file_is_consent() {
             laptop.sh("rm work/logo*; cp -r work job; sed -i.bak s/1/2/ work/.env; sed -ie s/2/3/ work/.env");
             for _ in 0..2 {
                 let status = laptop.sync().await;
-                assert_eq!(status.named(), ["job/.env", "job/old/keys", "work/.enve"].map(Into::into));
+                assert_eq!(status.named(), ["job/.env", "job/old/keys", "work/.enve"].map(Into::into), "{status}");
                 assert_eq!(status.to_string().matches("looks like a copy").count(), 3, "{status}");
             }
             let server = laptop.server().await;

@@ -1,10 +1,10 @@
 //! Sync and the history commands follow a file across saves, restores and renames.
 
+use super::cluster::with_cluster;
 use super::laptop::Laptop;
-use super::remote::replace;
 use super::script::{Action, Choice, DeviceSetup, Edit, Incident, Place, Script, Setup, Step, Trigger, User};
 use super::trace::sleep_ms;
-use super::tree_commands::with_cluster;
+use super::users::replace;
 use super::{generator, world};
 use anyhow::{Context, Result};
 use kfs_engines::history::purge::Purge;
@@ -97,13 +97,12 @@ fn a_file_that_a_guess_has_joined_with_another_can_be_purged_alone() {
 #[test]
 fn a_kill_forgets_no_unsent_move() {
     Laptop::test(async |laptop| {
-        laptop.sh("mkdir done.key");
         laptop.settle().await.unwrap();
         laptop.device.link.stall(3000);
-        laptop.sh("seq 99 >new; mv new a; mv a work/z; echo unlike >new; mv new club/e; mv club/e done.key/y");
+        laptop.sh("seq 99 >new; mv new a; mv a work/z; echo unlike >new; mv new club/e; mv club/e y.key");
         sleep_ms(1000).await;
         laptop.device.kill().await.unwrap();
-        assert_eq!(laptop.sync().await.named(), ["club/e".into()]);
+        assert_eq!(laptop.sync().await.questions(), ["moved_to_unsynced: club/e"]);
         let tree = laptop.cluster.connect(User::Alice).await.unwrap();
         assert_eq!(paths_of_versions(&tree, "/Documents/work/z").await, ["/Documents/a", "/Documents/work/z"]);
     });

@@ -2,8 +2,7 @@
 
 use super::files::is_reserved;
 use super::trace::{note, now_ms, sleep_ms};
-use crate::events::Events;
-use crate::events::departures::{Departure, Departures};
+use crate::events::{Departure, Departures, Events};
 use crate::model::RelPath;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use std::collections::BTreeMap;
@@ -78,7 +77,7 @@ impl Inotify {
                 departures.ended(path.clone(), Departure::Deleted);
             } else if flags.contains(ReadFlags::MOVED_FROM) {
                 sources.insert(event.cookie(), path.clone());
-                departures.ended(path.clone(), Departure::Left { after_nanos: (now_ms() - MAX_DELAY_MS) * 1_000_000 });
+                departures.ended(path.clone(), Departure::Left);
             } else if flags.intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO) {
                 departures.created(&path);
                 if let Some(from) = sources.remove(&event.cookie()) {

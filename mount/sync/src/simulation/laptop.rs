@@ -39,6 +39,12 @@ impl Laptop {
         });
     }
 
+    /// A second machine, whose folder is not paired yet.
+    pub fn other_device(&self, user: User) -> Device {
+        let setup = DeviceSetup { user, choice: Choice::Everything, latency_ms: 1 };
+        Device::new(self.device.root.with_file_name("other"), &setup, &self.cluster, &Gate::default(), &self.kernel)
+    }
+
     /// A write in place keeps the simulated modification time, so an edit needs `sed -i` or `mv`.
     pub fn sh(&self, script: &str) {
         let (root, before) = (&self.device.root, files::read(&self.device.root));

@@ -1,30 +1,25 @@
 //! Reads and changes the server's files without sync, as commands and mounts do.
 
-use super::cluster::{Cluster, user_name};
-use super::files::{self, Content, Entry, Files, TEAM, padded};
+use super::cluster::Cluster;
+use super::files::{self, Content, Entry, Files, padded};
 use super::script::{Command, Edit, User};
+use super::users::{grant_to_bob, replace, uploader};
 use crate::model::{IGNORE_FILE, RelPath};
 use anyhow::{Context, Result, ensure};
-use indicatif::ProgressBar;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source};
 use kfs_engines::history::undelete;
 use kfs_engines::remote::place::link_target;
-use kfs_engines::remote::session::{Session, ShareCall};
+use kfs_engines::remote::session::ShareCall;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::Silent;
-use kfs_engines::shares::members::{self, Grant};
-use kfs_engines::transfer::flow::{Flow, Rate};
-use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target, Uploader};
+use kfs_engines::shares::members;
+use kfs_engines::transfer::upload::Overwrite;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, AttrChange, FileKind, Mark, Role};
 use proto::{Ino, NamespaceId, Position};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-
-const DIRECTORIES: [&str; 6] = ["", "work", "work/old", "club", "team", "team/art"];
-const FILES: [&str; 9] =
-    ["a", "work/b", "work/c.log", "work/old/d", "club/e", "team/f", "team/art/g", "team/art/h.log", ".kfsignore"];
 
 #[derive(Clone, Default, PartialEq)]
 pub struct ServerFiles {
@@ -47,22 +42,6 @@ pub struct RemoteUsers {
     first_marks: BTreeMap<NamespaceId, Mark>,
     contents: BTreeMap<(Ino, Position), Content>,
     state_dir: PathBuf,
-}
-
-/// Creates the files and the share that each run starts with.
-pub async fn populate(alice: &Remote, state_dir: &Path) -> Result<()> {
-    for dir in DIRECTORIES {
-        alice.mkdir(&absolute(&dir.into()), false, 0o755).await?;
-    }
-    for path in FILES.map(RelPath::from) {
-        let text = if path.is_ignore_file() { "*.key\n".to_owned() } else { files::stem(&path).to_uppercase() };
-        replace(alice, &absolute(&path), &padded(&text, if path.is_ignore_file() { 0 } else { 20 }, None)).await?;
-    }
-    let (team, grant) = (absolute(&TEAM.into()), grant_to_bob(state_dir));
-    members::grant(alice, &team, &grant, &Silent).await?;
-    members::transfer(alice, &team, &grant, &Silent).await?;
-    alice.close().await;
-    Ok(())
 }
 
 impl ServerFiles {
@@ -207,26 +186,6 @@ impl RemoteUsers {
         tree.read_file(OsStr::new("(file)"), attr, copy).await?;
         Ok(self.contents.entry((attr.ino, attr.version)).or_insert(Content::of(&bytes)).clone())
     }
-}
-
-pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
-    let ((dir, name), uploader, flow) = (tree.parent(path).await?, uploader(tree), Flow::new(Rate::default()));
-    let target =
-        Target { dir, name, mode: 0o644, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::Nothing };
-    let mut blocks = bytes.chunks(CHUNK_BYTES).map(|block| Block::Data(block.to_vec()));
-    let (allowance, progress) = (flow.admit(0).await, ProgressBar::hidden());
-    let uploaded = uploader.send(&target, None, None, async || Ok(blocks.next()), &allowance, &progress).await?;
-    uploader.publish(uploaded, &target).await.map(drop)
-}
-
-fn uploader(tree: &Tree) -> Uploader {
-    let Session::Direct(client) = &tree.session else { unreachable!("there is no mount") };
-    Uploader::tagged(client.clone(), "000000000000-")
-}
-
-pub fn grant_to_bob(state_dir: &Path) -> Grant {
-    let (member, state_dir) = (user_name(User::Bob), state_dir.to_owned());
-    Grant { member, role: Role::Writer, name: None, fingerprint: None, state_dir }
 }
 
 fn absolute(path: &RelPath) -> OsString {

@@ -1,5 +1,7 @@
 //! What users do in a run, and which faults happen. A step that has become impossible is skipped, so any can be removed.
 
+pub use super::users::User;
+
 use super::files::Files;
 use crate::model::RelPath;
 use crate::model::host::Fault;
@@ -26,13 +28,6 @@ pub struct DeviceSetup {
     pub user: User,
     pub choice: Choice,
     pub latency_ms: i64,
-}
-
-/// Alice syncs a directory of her home that links to the share. Bob owns the share, and syncs only that.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum User {
-    Alice,
-    Bob,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -121,16 +116,6 @@ pub enum Command {
         deletes: bool,
     },
     Share(RelPath),
-}
-
-impl User {
-    pub fn name(self) -> &'static str {
-        if self == User::Alice { "alice" } else { "bob" }
-    }
-
-    pub fn remote_dir(self) -> &'static str {
-        if self == User::Alice { "/Documents" } else { "/Shared/alice/team" }
-    }
 }
 
 impl Edit {

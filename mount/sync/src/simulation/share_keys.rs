@@ -4,10 +4,9 @@
 #[path = "../../../client/tests/client/keys/double.rs"]
 mod double;
 
-use super::device::Device;
 use super::laptop::Laptop;
 use super::link::{Gate, Link};
-use super::script::{Choice, DeviceSetup, User};
+use super::script::User;
 use double::LyingServer;
 use proto::keys::NamespaceKey;
 use proto::message::{Role, ShareInfo};
@@ -33,9 +32,7 @@ fn a_share_in_the_folder_pauses_while_its_key_differs() {
 #[test]
 fn a_folder_that_is_paired_with_a_share_stops_if_its_key_differs() {
     Laptop::test(async |laptop| {
-        let setup = DeviceSetup { user: User::Bob, choice: Choice::Everything, latency_ms: 1 };
-        let root = laptop.device.root.with_file_name("bob");
-        laptop.device = Device::new(root, &setup, &laptop.cluster, &Gate::default(), &laptop.kernel);
+        laptop.device = laptop.other_device(User::Bob);
         laptop.sync().await;
         lie(laptop, |share| {
             let entry = &mut share.members[0];

@@ -375,7 +375,7 @@ impl World {
     async fn recover(&mut self) -> Result<()> {
         self.settle().await?;
         for _ in 0..4 {
-            if self.devices.iter().all(|device| device.phase() == Phase::Synced) {
+            if self.devices.iter().all(|device| !device.status().is_stuck()) {
                 return Ok(());
             }
             note("granting access, lifting quotas and allowing deletions");
@@ -391,7 +391,7 @@ impl World {
             self.rescan();
             self.settle().await?;
         }
-        let stuck = self.devices.iter().find(|device| device.phase() != Phase::Synced);
+        let stuck = self.devices.iter().find(|device| device.status().is_stuck());
         Ok(stuck.map_or(Ok(()), |device| Rule::Stuck.broken(device.status().to_string()))?)
     }
 

@@ -1,15 +1,16 @@
 //! The file that pairs a folder with its remote directory.
 
-use crate::local::rules::Syntax;
-use crate::model::{Choices, Direction, Hash, STAGING_DIR, STATE_DIR, STATUS_FILE, checksum, hash};
+use crate::local::{Disk, Rules, Syntax, is_mountpoint, side_file};
+use crate::model::{Choices, Direction, Hash, RelPath, STATE_DIR, STATUS_FILE, checksum, hash};
 use anyhow::{Context, Result};
 use kfs_client::connect::{Access, SavedLogin};
 use kfs_engines::transfer::flow::Rate;
 use kfs_sys::text::{quoted, shown};
 use serde::{Deserialize, Serialize};
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const PAIRING_FILE: &str = "pairing";
@@ -102,6 +103,20 @@ impl Pairing {
         }
     }
 
+    /// Whether the folder's scans reach this path: it is selected, not ignored, and on the folder's filesystem.
+    pub fn reaches(&self, disk: &Disk, target: &RelPath, is_dir: bool) -> bool {
+        let mut rules = Rules::new(self.syntax);
+        let device = |path: &RelPath| fs::metadata(disk.join(path)).ok().map(|meta| meta.dev());
+        Vec::from_iter(target.ancestry()).iter().rev().all(|path| {
+            // Invalid rules only pause the directory.
+            rules.enter(disk, &path.parent());
+            let is_dir = is_dir || path != target;
+            let is_foreign =
+                is_mountpoint(&disk.join(path)) || device(path).is_some() && device(path) != device(&path.parent());
+            !(is_dir && is_foreign || rules.excludes(path, is_dir)) && self.choices.only.includes(path, is_dir)
+        })
+    }
+
     pub fn user(&self) -> Option<&str> {
         self.account.as_deref().or(self.user.as_deref())
     }
@@ -129,20 +144,9 @@ impl Pairing {
     }
 
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let state_dir = dir.join(STATE_DIR);
-        let (new, file) = (state_dir.join(STAGING_DIR).join(PAIRING_FILE), state_dir.join(PAIRING_FILE));
         let format = if self.choices == Choices::default() { FORMAT } else { FORMAT_WITH_CHOICES };
-        let write = || {
-            let bytes = checksum::append(rmp_serde::to_vec_named(&Pairing { format, ..self.clone() })?);
-            if fs::read(&file).is_ok_and(|stored| stored == bytes) {
-                return Ok(());
-            }
-            fs::write(&new, bytes)?;
-            File::open(&new)?.sync_all()?;
-            fs::rename(&new, &file)?;
-            anyhow::Ok(File::open(&state_dir)?.sync_all()?)
-        };
-        write().with_context(|| format!("cannot write {}", shown(&file)))
+        side_file::save(dir, PAIRING_FILE, rmp_serde::to_vec_named(&Pairing { format, ..self.clone() })?)
+            .with_context(|| format!("cannot write {}", shown(dir.join(STATE_DIR).join(PAIRING_FILE))))
     }
 }
 

@@ -4,9 +4,10 @@
 //! folder does not count.
 
 use super::lag::{Lag, overlaps};
-use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, with_socket};
+use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, send};
+use crate::events::{is_waiting, lock};
 use crate::model::{Decision, RelPath, Selection};
-use crate::safety::guard::Paths;
+use crate::safety::Paths;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +15,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Sync echoes it, and then reads one line with a [`Command`]. Older releases send their status instead.
@@ -72,14 +73,9 @@ impl Answer {
         let Ok(report) = request(dir, QUERY) else { return Ok(false) };
         let is_older = report.held_deletions > 0 && report.holds.count == 0;
         ensure!(!is_older, "--hold needs a newer release than the running sync; restart that sync");
-        let flag = match self.decision {
-            Decision::Allow => "--allow-deletes",
-            Decision::Undo => "--undo-deletes",
-            Decision::Upload => "--allow-uploads",
-        };
         for hold in &self.holds {
             // A sync that has just started has not found its questions yet.
-            let is_skipped = report.skipped.may_ask_for(flag, hold)
+            let is_skipped = report.skipped.may_ask_for(self.decision.flag(), hold)
                 || report.state != Phase::Incomplete && report.pending.may_have(hold);
             if self.decision == Decision::Upload {
                 ensure!(
@@ -155,9 +151,7 @@ pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()
 }
 
 fn exchange(dir: &Path, command: &Command, timeout: Duration) -> io::Result<Option<Lag>> {
-    let (mut stream, mut echo) = (with_socket(dir, UnixStream::connect)?, [0]);
-    stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout)))?;
-    stream.write_all(&[REQUEST])?;
+    let (mut stream, mut echo) = (send(dir, REQUEST, timeout)?, [0]);
     stream.read_exact(&mut echo)?;
     if echo != [REQUEST] {
         return Err(ErrorKind::Unsupported.into());
@@ -168,12 +162,4 @@ fn exchange(dir: &Path, command: &Command, timeout: Duration) -> io::Result<Opti
 
 fn reply(stream: &mut UnixStream, lag: Option<Lag>) -> io::Result<()> {
     stream.write_all(&serde_json::to_vec(&lag)?)
-}
-
-fn is_waiting(stream: &mut UnixStream) -> bool {
-    stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

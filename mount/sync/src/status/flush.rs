@@ -2,13 +2,12 @@
 //!
 //! A sync answers only after a full scan that began after the request, and once it has nothing left to do.
 
-use super::{List, Monitor, Report, with_socket};
-use crate::events::{Verdict, Waiters};
-use crate::model::Direction;
-use crate::model::policy::omits_content;
-use crate::safety::guard::held_message;
+use super::{List, Monitor, Report, send};
+use crate::events::{Verdict, Waiters, lock};
+use crate::model::{Direction, omits_content};
+use crate::safety::held_message;
 use anyhow::{Context, Result, anyhow, bail};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -38,7 +37,7 @@ pub fn ask(dir: &Path, deadline: Instant) -> Result<bool> {
 
 /// The result of a flush. Call this when sync has nothing left to do.
 pub fn verdict(monitor: &Monitor) -> Verdict {
-    judge(&monitor.live().report)
+    judge(&lock(&monitor.live).report)
 }
 
 pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
@@ -51,11 +50,8 @@ pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
 }
 
 fn exchange(dir: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
-    let (mut stream, mut reply) = (with_socket(dir, UnixStream::connect)?, Vec::new());
-    let left = deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
-    stream.set_read_timeout(Some(left))?;
-    stream.write_all(&[REQUEST])?;
-    stream.take(MAX_REPLY_BYTES).read_to_end(&mut reply)?;
+    let (left, mut reply) = (deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?, Vec::new());
+    send(dir, REQUEST, left)?.take(MAX_REPLY_BYTES).read_to_end(&mut reply)?;
     Ok(reply)
 }
 
@@ -94,7 +90,7 @@ fn require_empty(list: &List, problem: &str) -> Verdict {
 mod tests {
     use super::*;
     use crate::model::RelPath;
-    use crate::model::policy::SPECIAL_FILE;
+    use crate::model::SPECIAL_FILE;
 
     fn one(reason: &str) -> List {
         List::with_reasons([(&RelPath::new(b"file"), reason)].into_iter())

@@ -1,9 +1,8 @@
 //! Says why some paths of a synced folder may differ from the server, and what the user can do.
 
 use super::{Line, List, Report};
-use crate::model::RelPath;
-use crate::model::policy::omits_content;
-use crate::safety::guard::{Deletion, Paths, held_message};
+use crate::model::{RelPath, omits_content};
+use crate::safety::{Deletion, Paths, held_message};
 use kfs_sys::text::{quoted, shown};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -1,6 +1,7 @@
 //! A synced folder's status as Prometheus metrics.
 
 use super::{Monitor, Phase};
+use crate::events::lock;
 use kfs_client::metrics::collect_client;
 use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
@@ -19,11 +20,12 @@ pub fn serve(address: SocketAddr, dir: &Path, monitor: Arc<Monitor>) -> std::io:
 impl Source for SyncMetrics {
     fn collect(&self, scrape: &Scrape) {
         let report = self.monitor.report();
-        let uploading = self.monitor.live().client.as_ref().map_or(0, |client| client.status().upload_bytes);
+        let uploading = lock(&self.monitor.live).client.as_ref().map_or(0, |client| client.status().upload_bytes);
         collect_client(scrape, report.state != Phase::Offline, uploading);
         let remaining = report.bytes_total.saturating_sub(report.bytes_done);
         scrape.gauge("kfs_sync_remaining_bytes", "Content that this round has yet to transfer.", remaining as f64);
         scrape.flag("kfs_sync_blocked", "Whether a problem stops the whole folder.", report.problem.is_some());
+        scrape.gauge("kfs_sync_questions", "Questions that wait for the user.", report.questions.len() as f64);
         let paths = [
             ("synced", report.files as f64),
             ("pending", report.pending.count as f64),

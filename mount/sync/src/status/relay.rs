@@ -3,6 +3,7 @@
 //! Both ends must belong to the same user, whatever the socket's mode says.
 
 use super::{Monitor, with_socket};
+use crate::events::lock;
 use kfs_client::Client;
 use kfs_engines::remote::relay::{Host, serve};
 use kfs_sys::control::server::{CONNECTIONS_MAX, RELAYED_MACHINE_VERSION};
@@ -39,11 +40,11 @@ pub fn connect(dir: &Path) -> Option<(UnixStream, u32)> {
 /// Call this inside the runtime, and only in a sync that keeps running. Its exit interrupts the commands.
 pub fn enable(monitor: &Monitor, home: Client) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    monitor.live().relay = Some(SyncHost { home, runtime: Handle::current(), places });
+    lock(&monitor.live).relay = Some(SyncHost { home, runtime: Handle::current(), places });
 }
 
 pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
-    let Some(host) = monitor.live().relay.clone() else { return Ok(()) };
+    let Some(host) = lock(&monitor.live).relay.clone() else { return Ok(()) };
     // The user may have a newer login or address than the sync.
     if !is_same_user(&stream) || host.home.is_offline() || host.home.is_login_refused() {
         return Ok(());

@@ -29,34 +29,13 @@ impl Syncer<'_> {
         let new_bar = || if bytes == 0 { work.counter() } else { self.monitor.reporter.progress(work) };
         let bar = self.transfers.progress(bytes, new_bar);
         self.monitor.set_progress(&bar);
-        let Syncer {
-            disk,
-            ledger,
-            monitor,
-            retries,
-            remote,
-            transfers,
-            dependencies,
-            differences,
-            survey,
-            growing,
-            ..
-        } = self;
+        let Syncer { disk, ledger, monitor, retries, remote, transfers, survey, .. } = self;
         let journal = &Journal::default();
         let new_dirs =
             RefCell::new(ledger.state.meta().root.map(|ino| (RelPath::default(), ino)).into_iter().collect());
         let base = ledger.state.snapshot()?;
-        let mut executor = Executor {
-            disk,
-            remote,
-            transfers,
-            journal,
-            base,
-            items,
-            progress: &bar,
-            new_dirs,
-            unprotected: RefCell::default(),
-        };
+        let (progress, unprotected) = (&bar, RefCell::default());
+        let mut executor = Executor { disk, remote, transfers, journal, base, items, progress, new_dirs, unprotected };
         let background = Vec::from_iter(transfers.paths().into_iter().filter(|path| !items.contains_key(path)));
         let (mut next, mut renamed, mut has_freed_space) = (0, Vec::new(), false);
         while next < actions.len() {
@@ -90,9 +69,9 @@ impl Syncer<'_> {
                     }
                     journal.done(action, &update);
                     ledger.add(disk, action, update);
-                    dependencies.done(&action.path);
-                    differences.done(action);
-                    growing.done(action, &items[&action.path]);
+                    self.dependencies.done(&action.path);
+                    self.differences.done(action);
+                    self.growing.done(action, &items[&action.path]);
                     let is_smaller = items[&action.path].both().is_some_and(|now| now.local.size < now.remote.size);
                     has_freed_space |= action.step == Step::Delete(Side::Remote)
                         || action.step == Step::Copy(Side::Remote) && is_smaller;

@@ -1,7 +1,6 @@
 //! Refuses a pairing that would sync files into themselves through a folder around or inside it.
 
-use crate::local::rules::Rules;
-use crate::local::{Disk, is_mountpoint};
+use crate::local::{Disk, Walk};
 use crate::model::{RelPath, STATE_DIR};
 use crate::state::Pairing;
 use anyhow::{Result, ensure};
@@ -9,9 +8,7 @@ use kfs_engines::remote::{Remote, RemoteError, join};
 use kfs_sys::text::shown;
 use proto::{Ino, Name};
 use std::ffi::OsStr;
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A remote directory that need not exist: a namespace's root, and the names below it.
@@ -32,7 +29,7 @@ pub async fn check(home: &Remote, dir: &Path, pairing: &Pairing, is_new: bool) -
         folders.sort_by_key(|(dir, _)| *dir);
         let [(outer_dir, outer), (inner_dir, inner)] = folders;
         let between = inner_dir.strip_prefix(outer_dir)?.as_os_str();
-        if !is_synced(outer_dir, outer, &RelPath::new(between.as_bytes())) {
+        if !outer.reaches(&Disk::new(outer_dir), &RelPath::new(between.as_bytes()), true) {
             continue;
         }
         let image = join(&outer.remote, between);
@@ -76,29 +73,13 @@ async fn place(home: &Remote, path: &OsStr) -> Result<Option<Place>> {
     Ok(Some(Place(tree.root, tree.names(path)?)))
 }
 
-/// Whether a folder's scans reach this directory.
-fn is_synced(root: &Path, pairing: &Pairing, dir: &RelPath) -> bool {
-    let (disk, mut rules) = (Disk::new(root), Rules::new(pairing.syntax));
-    let device = |path: &RelPath| fs::metadata(disk.join(path)).ok().map(|meta| meta.dev());
-    Vec::from_iter(dir.ancestry()).iter().rev().all(|path| {
-        // Invalid rules only pause the directory.
-        let _ = rules.enter(&disk, &path.parent());
-        let is_foreign =
-            is_mountpoint(&disk.join(path)) || device(path).is_some() && device(path) != device(&path.parent());
-        !is_foreign && !rules.excludes(path, true) && pairing.choices.only.includes(path, true)
-    })
-}
-
 fn folders_inside(root: &Path) -> Vec<PathBuf> {
-    let (mut left, mut found) = (vec![root.to_owned()], Vec::new());
-    while let Some(dir) = left.pop() {
-        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
-            if entry.file_name() == STATE_DIR {
-                found.extend((dir != root).then(|| dir.clone()));
-            } else if entry.file_type().is_ok_and(|kind| kind.is_dir()) && !is_mountpoint(&entry.path()) {
-                left.push(entry.path());
-            }
-        }
+    let (disk, mut found) = (Disk::new(root), Vec::new());
+    let mut walk = Walk::new(&disk, [(RelPath::default(), ())]);
+    while let Some((dir, (), entries)) = walk.next() {
+        entries.iter().for_each(|listed| walk.enter(listed, ()));
+        let is_paired = !dir.is_root() && entries.iter().any(|listed| listed.path.name() == STATE_DIR.as_bytes());
+        found.extend(is_paired.then(|| disk.join(&dir)));
     }
     found
 }

@@ -4,19 +4,20 @@ use super::folder::Folder;
 use super::{Syncer, overlap};
 use crate::local::modes::{self, GROUP, OTHERS};
 use crate::local::{Disk, disk};
-use crate::model::{Direction, NOTHING_TO_REVERT};
-use crate::privacy::withheld::Withheld;
-use crate::safety::merge;
+use crate::model::{Direction, GIT_MARKER, NOTHING_TO_REVERT};
+use crate::privacy::Withheld;
+use crate::safety::is_copy;
 use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kfs_engines::remote::place::is_shared_copy;
 use kfs_engines::remote::{Remote, join, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
 use kfs_sys::text::shown;
 use proto::Ino;
 use proto::message::{Attr, AttrChange, FileKind, Op, Upload};
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -63,9 +64,18 @@ pub async fn prepare<'a>(
         }
     }
     // A new folder's path is resolved only now.
-    let disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
+    let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
+    disk.assumes_git_marker = args.gitignore && args.dry_run;
+    if args.gitignore && !args.dry_run && !dir.join(GIT_MARKER).exists() {
+        File::create_new(dir.join(GIT_MARKER))
+            .with_context(|| format!("cannot create {GIT_MARKER} in {}", shown(dir)))?;
+        monitor.reporter.notice(format!(
+            "created {GIT_MARKER}, so every machine of this folder obeys .gitignore files; warning: kfs 0.1.3 and earlier \
+             do not, and upload what git ignores, so upgrade those machines"
+        ));
+    }
     let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
-    let is_copy = stored.is_some() && merge::is_copy(&disk, &mut state)?;
+    let is_copy = stored.is_some() && is_copy(&disk, &mut state)?;
     if is_copy {
         monitor
             .reporter

@@ -8,8 +8,7 @@ pub use local_file::LocalFile;
 
 use super::queue::{Context, Transfer};
 use super::{has_several_blocks, partial_dir, signatures};
-use crate::local::disk::{Staged, hash_blocks};
-use crate::local::{Disk, stat};
+use crate::local::{Disk, Staged, hash_blocks, stat};
 use crate::model::{Busy, Content, Hash, Node, RelPath, Sketch, Stamp, hash};
 use anyhow::{Result, ensure};
 use kfs_client::Client;

@@ -6,7 +6,7 @@ use std::fs;
 use std::process::Command;
 
 fn rules(dir: &str, text: &str, syntax: Syntax) -> Rules {
-    Rules { syntax, files: vec![Rc::new((dir.into(), parse(text, syntax).unwrap()))] }
+    Rules { files: vec![Patterns::new(dir.into(), text, false, syntax).unwrap()], ..Rules::new(syntax) }
 }
 
 #[test]

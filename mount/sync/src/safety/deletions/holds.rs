@@ -6,7 +6,7 @@
 use crate::events::Events;
 use crate::model::{Decision, RelPath};
 use crate::plan::{Action, Step};
-use crate::safety::guard::{Deletion, Guard, Paths};
+use crate::safety::{Deletion, Guard, Paths};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The user's decisions about single deletions. Each ends with its deletion, so it covers no later one.
@@ -24,18 +24,10 @@ pub fn summarize(held: &Paths) -> BTreeMap<RelPath, u64> {
 
 impl Answers {
     /// Answers the hold named `name`. If there is none, answers all waiting deletions at or below that path.
-    pub fn add<'a>(
-        &mut self,
-        name: &RelPath,
-        decision: Decision,
-        guard: &'a Guard,
-        doubts: impl Iterator<Item = &'a RelPath>,
-    ) {
+    pub fn add(&mut self, name: &RelPath, decision: Decision, guard: &Guard) {
         let is_hold = summarize(guard.held()).contains_key(name);
         let is_meant = |path: &&RelPath| path.is_within(name) && (!is_hold || hold_of(path, guard.held()) == *name);
-        self.0.extend(
-            guard.pending().chain(doubts.filter(|_| !is_hold)).filter(is_meant).map(|path| (path.clone(), decision)),
-        );
+        self.0.extend(guard.pending().filter(is_meant).map(|path| (path.clone(), decision)));
     }
 
     /// Marks the allowed deletions as routine, so that they are not held, and turns the undone ones into copies.
@@ -65,7 +57,7 @@ impl Answers {
     }
 }
 
-fn hold_of(path: &RelPath, held: &Paths) -> RelPath {
+pub fn hold_of(path: &RelPath, held: &Paths) -> RelPath {
     let is_deleted_dir = |dir: &RelPath| held.contains_key(dir) && (dir != path || dir.below(held).next().is_some());
     path.ancestry().filter(is_deleted_dir).last().unwrap_or_else(|| path.parent())
 }
@@ -82,7 +74,7 @@ mod tests {
         assert_eq!(format!("{:?}", summarize(guard.held())), "{.: 1, p/a: 2, p/b: 1}");
         for (name, count) in [("", 1), ("p/a", 4), ("p/a/sub", 2), ("p", 5), ("other", 0)] {
             let mut answers = Answers::default();
-            answers.add(&name.into(), Decision::Allow, &guard, std::iter::empty());
+            answers.add(&name.into(), Decision::Allow, &guard);
             assert_eq!(answers.0.len(), count, "{name}");
         }
     }

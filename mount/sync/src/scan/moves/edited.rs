@@ -2,11 +2,11 @@
 //!
 //! As in [`super::saved`], the item's base gets the new id, so the planner sees a rename and then an edit.
 
-use super::successors::{self, Loss, Place};
 use super::{Finder, Move};
-use crate::events::departures::Departure;
+use crate::events::Departure;
 use crate::local::conflict::is_conflict_copy;
-use crate::model::{Items, Node, RelPath, Side, Sketch, policy};
+use crate::local::hash_blocks;
+use crate::model::{Items, Node, RelPath, Side, Sketch, is_routine};
 use anyhow::Result;
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,31 +37,31 @@ impl Finder<'_> {
             is_free && item.now.local.is_some_and(is_file) && !is_conflict_copy(path) && !path.is_ignore_file()
         });
         let new = Vec::from_iter(new.map(|(path, _)| path));
-        if new.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut missing = Vec::from_iter(self.departures(items, Side::Local)?.into_values());
-        missing.retain(|path| {
-            !taken.contains(path) && matches!(self.departure(path), None | Some(Departure::Left { .. }))
-        });
-        missing.retain(|path| items[path].before(Side::Local).is_some_and(is_file) && self.is_document(path));
-        let mut matches = self.compare(items, &missing, &new);
-        if !matches.is_empty() {
-            // A guess must not overwrite a file that may have gone where it is not uploaded.
-            let mut rivals = successors::search(self.disk, self.pairing, self.base, self.checkpoints.uploaded_nanos)?;
-            rivals.retain(|file| file.place != Place::Synced);
-            matches.retain(|(_, from, _)| {
-                !rivals.iter().any(|file| file.may_hold(from, &items[from], Loss::Unseen, true, self.disk))
-            });
-        }
-        for (from, to) in self.inherited {
-            if let Some(to) = to.as_ref().filter(|to| new.binary_search(to).is_ok())
-                && self.departure(from).is_none()
-                && self.has_left(from)?
-            {
-                matches.push((Evidence::Watched, from.clone(), to.clone()));
+        let (mut missing, mut matches, mut moves) = (Vec::new(), Vec::new(), Vec::new());
+        for (old, from) in self.departures(items, Side::Local)? {
+            if old.kind != FileKind::File || taken.contains(&from) || !self.is_document(&from) {
+                continue;
+            }
+            let target = match self.departure(&from) {
+                Some(Departure::Deleted) => continue,
+                Some(Departure::Renamed(to)) => Some(to),
+                Some(Departure::Left) => None,
+                None => self.inherited.get(&from).cloned().flatten(),
+            };
+            match target.and_then(|to| self.saved_at(old, &to)) {
+                Some((_, to)) if new.binary_search(&&to).is_ok() => matches.push((Evidence::Watched, from, to)),
+                // The server cannot repeat this move, so it keeps the old name until it has the new one.
+                Some((key, to)) if !self.is_synced(Side::Local, key, &to)? => {
+                    taken.insert(from.clone());
+                    moves.push(Move { side: Side::Local, key, from, to });
+                }
+                Some(_) => {}
+                // A guess must not overwrite a file that may have gone where it is not uploaded.
+                None => missing.extend((!items[&from].has_unsynced_namesake).then_some(from)),
             }
         }
+        missing.sort();
+        matches.extend(self.compare(items, &missing, &new));
         for to in new {
             for from in self.watcher.map(|watcher| watcher.sources_of(to)).unwrap_or_default() {
                 if self.has_left(&from)? {
@@ -71,7 +71,6 @@ impl Finder<'_> {
             }
         }
         matches.sort();
-        let mut moves = Vec::new();
         for (evidence, from, to) in matches.into_iter().rev() {
             if let Some(node) = items[&to].now.local.filter(|_| !taken.contains(&from) && !taken.contains(&to))
                 && self.base.paths_of(Side::Local, node)?.is_empty()
@@ -79,8 +78,9 @@ impl Finder<'_> {
                 if let Some(item) = items.get_mut(&from)
                     && let Some(base) = &mut item.base
                 {
+                    let is_equal = || hash_blocks(&self.disk.join(&to), node).is_ok_and(|it| it == base.content.blocks);
                     item.is_guessed_move =
-                        evidence != Evidence::Watched && !successors::is_equal(self.disk, &to, node, base);
+                        evidence != Evidence::Watched && !(node.size == base.nodes.local.size && is_equal());
                     base.nodes.local.id = node.id;
                 }
                 taken.extend([from.clone(), to.clone()]);
@@ -127,7 +127,7 @@ impl Finder<'_> {
 
     /// Whether a file can be paired. Ignore files, locks, journals and git's metadata are tied to their paths.
     fn is_document(&self, path: &RelPath) -> bool {
-        !path.is_ignore_file() && !policy::is_routine(path, |other| self.disk.join(other).exists())
+        !path.is_ignore_file() && !is_routine(path, |other| self.disk.join(other).exists())
     }
 }
 

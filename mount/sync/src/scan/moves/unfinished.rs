@@ -4,14 +4,18 @@
 
 use super::Move;
 use crate::model::host::{Fault, has_fault};
-use crate::model::{Item, Items, RelPath, Scope, Side};
+use crate::model::{Item, Items, Reason, RelPath, Remedy, Scope, Side};
 use crate::plan::Plan;
 use crate::privacy::pauses;
 use crate::state::{Note, State, Stored, Update};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
-pub const REASON: &str = "it was moved to a path that is not uploaded, so the server keeps the old name; move it back, or remove that with `kfs rm`";
+pub const REASON: Reason = Reason {
+    kind: "moved_to_unsynced",
+    why: "it was moved to a path that is not uploaded, so the server keeps the old name",
+    remedies: &[("keep it synced", Remedy::Advice("move it back")), ("delete it there", Remedy::Command("kfs rm -r"))],
+};
 
 pub struct Unfinished {
     /// The source of each target.
