@@ -500,7 +500,7 @@ fn a_killed_mount_on_a_frozen_disk_restarts_after_the_thaw() {
 
 #[test]
 fn a_mount_without_a_journal_first_replays_orphaned_journals() {
-    let mut cluster = cluster_with("strict");
+    let mut cluster = cluster_without_quota("strict");
     let first = cluster.mount("strict").unwrap();
     wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();

@@ -52,7 +52,8 @@ fn the_log_dump_shows_operations_but_no_content() {
     let (partition, offset) = (create["partition"].to_string(), create["offset"].as_u64().unwrap());
     let (from, to) = (offset.to_string(), (offset + 1).to_string());
     let one = dump(&["--partition", &partition, "--from", &from, "--to", &to]);
-    assert_eq!(one.lines().count(), 1, "{one}");
+    // A record can hold several requests.
+    assert!(one.lines().all(|line| line.split(['@', '+', ' ']).nth(1) == Some(&from)), "{one}");
     assert!(one.contains("name=\"a directory\""), "{one}");
     let line = cluster.server_command(&["log", "dump", "--namespace", "never-there"]).refused(1).unwrap();
     assert!(line.contains("never-there"), "{line}");

@@ -55,7 +55,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// Creates the file now. When the gate opens, the child calls `prepare`, writes and waits.
+    /// Truncates the file now. When the gate opens, the child calls `prepare`, writes and waits.
     fn start(
         mount: &Mount,
         gate: &Gate,
@@ -65,6 +65,10 @@ impl Writer {
         prepare: impl Fn() -> i32,
     ) -> Writer {
         let path = mount.join(&name);
+        // The mount keeps quota reserved for a truncated file, so the write does not wait for the server.
+        let mut old = File::create(&path).unwrap();
+        old.write_all(&vec![0; len]).and_then(|()| old.sync_all()).unwrap();
+        drop(old);
         let gate = gate.0.as_raw_fd();
         let child = Child::start_with(
             catches,

@@ -20,6 +20,10 @@ fn an_fsync_takes_one_record_and_one_round_trip() {
     const TRANSACTIONS: u64 = 20;
     const FSYNCS: u64 = 3 * TRANSACTIONS;
     with_database(async |fs, dir, db| {
+        // Quota reservations start small and double, which costs records only at first.
+        for _ in 0..2 * TRANSACTIONS {
+            commit(fs, dir, db).await;
+        }
         let (before, start) = (fs.client().status().counters.records_sent, Instant::now());
         for _ in 0..TRANSACTIONS {
             commit(fs, dir, db).await;
