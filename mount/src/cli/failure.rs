@@ -2,6 +2,7 @@
 
 use crate::library::{ErrorKind, engine_kind};
 use kfs_engines::transfer::UnreadableSource;
+use proto::keys::KeyFileError;
 use proto::print::PrintError;
 use std::io;
 use std::process::ExitCode;
@@ -62,7 +63,11 @@ pub fn conclude(result: anyhow::Result<()>, is_comparison: bool) -> ExitCode {
 /// The kind's name in JSON, and its detailed exit code.
 fn classify(error: &anyhow::Error) -> (&'static str, u8) {
     // A missing credential or local target must not pass for a missing remote file.
-    let kind = match error.downcast_ref().map(io::Error::kind) {
+    let of_secret = error.downcast_ref().and_then(|error| match error {
+        KeyFileError::Io { why, .. } => Some(why),
+        _ => None,
+    });
+    let kind = match error.downcast_ref().or(of_secret).map(io::Error::kind) {
         Some(io::ErrorKind::NotFound) if error.is::<UnreadableSource>() => ErrorKind::NotFound,
         Some(io::ErrorKind::PermissionDenied) => ErrorKind::PermissionDenied,
         _ => engine_kind(error),

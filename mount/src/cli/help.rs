@@ -40,7 +40,7 @@ kfs mkdir -p /photos/2026/summer
 kfs cp -r /project /project-copy
 kfs cp -rT --delete --exclude .git --dry-run /project /project-copy
 kfs cp -vL --no-glob -t /archive/2026 /logs/current "/logs/app[1].log"
-kfs cp -0 --files-from list /project /release
+kfs cp --json -0 --files-from list /project /release
 kfs mv /docs/draft.txt /docs/report.txt
 kfs mv /inbox/a.csv /inbox/b.csv /done/
 kfs mv -t /done/today /inbox/a.csv
@@ -49,12 +49,12 @@ kfs put report.txt /docs/
 kfs put -rT --update --exclude "*.tmp" project /backup/project
 kfs put -rTu --delete --dry-run site /www
 kfs put -rvL -t /backup/today photos notes.txt
-kfs put -0 --files-from list project /backup/project
+kfs put --json -0 --files-from list project /backup/project
 kfs get /docs/report.txt
 kfs get "/photos/*.jpg" pictures/
 kfs get -rTu --delete --dry-run /www site
 kfs get -vL --no-glob -t downloads /logs/current "/logs/app[1].log"
-kfs get -0 --files-from list /project project
+kfs get --json -0 --files-from list /project project
 kfs compare site /www
 kfs compare -L --exclude "*.tmp" --json project /backup/project
 kfs sync ~/Documents --init /docs

@@ -53,6 +53,9 @@ pub(super) struct CopyFlags {
     /// Hide the progress bar and the summary.
     #[arg(short, long)]
     pub quiet: bool,
+    /// Print each failure as a JSON object, with its kind.
+    #[arg(id = "json", long = "json")]
+    _json: bool,
 }
 
 impl CopyFlags {

@@ -63,6 +63,9 @@ test_streams() {
     same "$(xargs <all) $(readlink stdout)" 'before one two three after /proc/self/fd/1'
     # kfs has descriptors of its own under these numbers.
     for fd in 4 9; do fails 'Bad file descriptor' k get /one /dev/fd/$fd 4>&- 9>&-; done
+    fails 'Bad file descriptor' k put - /one <&-
+    fails 'Bad file descriptor' bash -c 'exec kfs get --credential credential /one - >&-'
+    same "$(k cat /one)" one
     noise 300K | k put - /large
     head -c 1 fifo >out &
     fails 'its reader has closed it' k get /large fifo
@@ -169,6 +172,11 @@ differs was-dir remote-only was-dir/f differs was-file"
     cp credential get/secret
     k get -rT --delete /cp get
     same "$(names get)" 'f secret was-file/f'
+    # Its sync would repeat the deletions on the server.
+    files get/synced/{.kfs/pairing,file}
+    k get -rT --delete /cp get 2>&1 | grep 'not deleting get/synced: it is a synced folder'
+    test -e get/synced/file
+    fails 'cannot write absent/f' k get --dry-run /cp/f absent/f
 
     # A source that replaces a directory is read before the extra files go.
     files late/{extra,swapped/f}
@@ -293,7 +301,8 @@ test_exit_codes() {
     k share /team transfer-reader
     exits 6 kfs put file /Shared/transfer-exit-codes/team --credential reader
     kfs-server user quota transfer-exit-codes --data "$DATA" --bytes 1K
-    exits 7 k put file /
+    exits 7 k put --json file /
+    grep '^{"kind":"quota_exceeded"' log
     grep 'ask for a larger quota' log
 }
 

@@ -79,6 +79,9 @@ pub async fn get(
     }
     let mut inside = is_inside(to.as_os_str(), to.metadata().ok().map(|meta| meta.is_dir()), kind, run.options)?;
     let mut is_new = false;
+    if options.dry_run && !inside {
+        dir_of(to).join(".").metadata().with_context(|| unwritable(to))?;
+    }
     if inside && !to.is_dir() {
         if !options.dry_run {
             fs::create_dir_all(to).with_context(|| uncreatable(to))?;

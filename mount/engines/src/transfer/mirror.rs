@@ -1,10 +1,11 @@
 //! `--delete`: removes from a transfer's target directories what their sources lack.
 //!
-//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share or
-//! mount by itself. An excluded path stays, and so do the directories that lead to it.
+//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share,
+//! mount or synced folder by itself. An excluded path stays, and so do the directories that lead to it.
 
-use super::Action;
+use super::own_files::STATE_DIR;
 use super::run::{Run, Scope};
+use super::{Action, dir_of};
 use crate::remote::{RESTORE_PREFIX, RemoteError, Tree, Visited, is_moved, is_temporary, walk};
 use anyhow::{Context, Result};
 use indicatif::ProgressBar;
@@ -131,9 +132,15 @@ impl Mirror {
         // All files go at once, and then the directories from the bottom up.
         let step = |(target, extra): &(&PathBuf, &Stored)| extra.is_dir().then(|| Reverse(target.iter().count()));
         extras.sort_by_key(step);
+        let left = RefCell::new(BTreeSet::new());
         let remove = async |&(target, extra): &(&PathBuf, &Stored)| {
+            // The failure below it has been named.
+            if left.borrow().contains(target) {
+                return Ok(());
+            }
             if !run.options.dry_run {
-                extra.remove(target).await?;
+                let keep_above = |_: &_| left.borrow_mut().extend(target.ancestors().map(Path::to_owned));
+                extra.remove(target).await.inspect_err(keep_above)?;
             }
             run.options.report(Action::Delete, target, extra.is_dir());
             Ok(())
@@ -169,11 +176,9 @@ impl Mirror {
                 || is_in_use
                 || dir.scope.is_own_path(&source)
                 || run.options.excludes(&dir.scope.top, &source, stored.is_dir());
-            let is_mounted = !stays && stored.is_mounted_in(&dir.target);
-            if is_mounted {
-                run.reporter.notice(format!("not deleting {}: it is another filesystem", shown(&target)));
-            }
-            let stays = stays || is_mounted;
+            let foreign = stored.foreign_kind(&target).filter(|_| !stays);
+            foreign.inspect(|kind| run.reporter.notice(format!("not deleting {}: it is {kind}", shown(&target))));
+            let stays = stays || foreign.is_some();
             if !stays && stored.is_dir() {
                 children.push(Dir { scope: Rc::clone(&dir.scope), source, target: target.clone(), remote });
             }
@@ -216,9 +221,16 @@ impl Stored {
         }
     }
 
-    fn is_mounted_in(&self, dir: &Path) -> bool {
-        let Stored::Local(meta) = self else { return false };
-        meta.is_dir() && dir.metadata().is_ok_and(|parent| parent.dev() != meta.dev())
+    /// Says what a local directory is, if deletions in it would reach a tree that the command does not name.
+    fn foreign_kind(&self, path: &Path) -> Option<&'static str> {
+        match self {
+            Stored::Local(meta) if !meta.is_dir() => None,
+            Stored::Local(meta) if dir_of(path).metadata().is_ok_and(|parent| parent.dev() != meta.dev()) => {
+                Some("another filesystem")
+            }
+            Stored::Local(_) => path.join(STATE_DIR).is_dir().then_some("a synced folder"),
+            Stored::Remote { .. } => None,
+        }
     }
 
     async fn remove(&self, path: &Path) -> Result<()> {

@@ -17,6 +17,26 @@ use std::ops::Range;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether standard input and output were closed at the start. Rust's runtime opens `/dev/null` in their place, which
+/// would pass for an empty source or a written target.
+static WAS_CLOSED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+
+#[used]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_RUNTIME: extern "C" fn() = {
+    extern "C" fn probe() {
+        (0..).zip(&WAS_CLOSED).for_each(|(fd, was_closed)| was_closed.store(!is_inherited(fd), Ordering::Relaxed));
+    }
+    probe
+};
+
+/// Unlike an inherited descriptor, each of kfs's own has FD_CLOEXEC.
+fn is_inherited(fd: RawFd) -> bool {
+    // SAFETY: this command takes no pointer, and fails for a closed descriptor.
+    unsafe { libc::fcntl(fd, libc::F_GETFD) == 0 }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stream {
@@ -55,9 +75,7 @@ impl Stream {
             let appends = writes && self == Stream::Foreign;
             return File::options().read(!writes).write(writes).append(appends).custom_flags(libc::O_NOCTTY).open(path);
         };
-        // SAFETY: this command takes no pointer, and fails for a closed descriptor.
-        if unsafe { libc::fcntl(fd, libc::F_GETFD) } != 0 {
-            // Unlike an inherited descriptor, each of kfs's own has FD_CLOEXEC.
+        if !is_inherited(fd) || WAS_CLOSED.get(fd as usize).is_some_and(|it| it.load(Ordering::Relaxed)) {
             return Err(Errno::BADF.into());
         }
         // SAFETY: the descriptor is open, and nothing closes an inherited one.

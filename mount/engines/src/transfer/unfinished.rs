@@ -24,6 +24,8 @@ const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 #[derive(Default)]
 pub(super) struct Unfinished {
     file: Option<PathBuf>,
+    /// With `-T`, a repeated command has the same target even without the record.
+    is_exact: bool,
 }
 
 impl Unfinished {
@@ -37,7 +39,8 @@ impl Unfinished {
         let [local, remote] = [std::path::absolute(local).unwrap_or_default(), Path::new("/").join(remote)]
             .map(|path| PathBuf::from_iter(path.components()).into_os_string());
         let key = ResumeKey::of(&[scope.as_bytes(), local.as_bytes(), remote.as_bytes()]);
-        Unfinished { file: kfs_client::state_dir().map(|state| state.join(DIR).join(key.to_string())) }
+        let file = kfs_client::state_dir().map(|state| state.join(DIR).join(key.to_string()));
+        Unfinished { file, is_exact: options.target == TargetMode::Exact }
     }
 
     /// Whether an earlier run has created the directory with this identity. If so, tells the user.
@@ -69,8 +72,11 @@ impl Unfinished {
     pub fn identify(&self, identity: &str, reporter: &dyn Reporter) {
         if let Some(file) = &self.file
             && let Err(error) = write(file, identity)
+            && !self.is_exact
         {
-            reporter.notice(format!("cannot write {}: {error}; to resume this transfer, add -T", shown(file)));
+            let file = shown(file);
+            reporter
+                .notice(format!("if this transfer is interrupted, resume it with -T: cannot write {file}: {error}"));
         }
     }
 
