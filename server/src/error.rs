@@ -47,8 +47,8 @@ pub enum ServerError {
     #[error(
         "{topic}/{partition} begins at offset {first}, but this server must continue at {wanted}: records that it \
          needs were deleted (short retention, long downtime, or an old backup). Nothing was changed. Take a snapshot \
-         of another server with `kfs-server bootstrap`. If no newer data directory exists, discard the missing \
-         changes with `kfs-server epoch --from DIR`"
+         of another server with `kfs-server bootstrap`, after `kfs-server rekey --join` if the cluster key was \
+         replaced. If no newer data directory exists, discard the missing changes with `kfs-server epoch --from DIR`"
     )]
     RecordsGone { topic: &'static str, partition: u32, first: u64, wanted: u64 },
     #[error(

@@ -92,7 +92,8 @@ pub(super) fn choose_renewals(setting: &Setting, user: &UserName, yes: bool) -> 
     }
     errln!("kfs-server: the server says that these shares were transferred to {user}, who needs their keys again:");
     shares.iter().for_each(|share| errln!("  {}", describe(share)));
-    if !yes && is_interactive() && !confirm(&format!("Give {user} the keys to all files of these shares?"))? {
+    let question = format!("The password is reset either way. Give {user} the keys to all files of these shares?");
+    if !yes && is_interactive() && !confirm(&question)? {
         errln!("kfs-server: {user} cannot open them until you run `kfs-server share transfer` for each");
         shares.clear();
     }

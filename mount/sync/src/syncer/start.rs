@@ -11,7 +11,7 @@ use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
 use anyhow::{Context, Result, ensure};
-use kfs_engines::remote::place::is_shared_copy;
+use kfs_engines::remote::place::{SHARED, is_shared_copy};
 use kfs_engines::remote::{Remote, join, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
 use kfs_sys::text::shown;
@@ -21,6 +21,8 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+
+const NO_SHARE: &str = "nobody has shared this with you; `kfs shares` lists your shares";
 
 /// `pairing` includes the command line. `folder` is `None` if `dir` is not paired yet.
 pub async fn prepare<'a>(
@@ -43,6 +45,11 @@ pub async fn prepare<'a>(
     }
     let stored = Pairing::load(dir)?;
     let mut root = remote.find(&pairing.remote).await?;
+    // A real /Shared would hide the shares that arrive later.
+    let names = Vec::from_iter(Path::new(&pairing.remote).iter().filter(|name| *name != "/"));
+    if root.is_none() && names.len() > 2 && names[0] == SHARED {
+        ensure!(home.find(names[0]).await?.is_some(), "{}: {NO_SHARE}", shown(&pairing.remote));
+    }
     let is_dir = root.as_ref().is_none_or(|attr| attr.kind == FileKind::Dir);
     ensure!(is_dir || args.init.is_none(), "{}: not a directory", shown(&pairing.remote));
     pairing.account = Some(home.client.own_key().name.to_string());
