@@ -49,6 +49,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// How often a drain reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a drain waits for the requests that followed its start.
+const BUSY_AFTER: Duration = Duration::from_secs(2);
 /// The minimum time for sending changes that were written during the detach, even if the unmount timeout has passed.
 const MIN_FINAL_DRAIN: Duration = Duration::from_secs(1);
 /// How long the daemon waits for the kernel's last calls around a detach.
@@ -392,7 +394,16 @@ async fn drain_one(fs: &Fs, limit: Duration) {
         if let Err(error) = fs.sync_all(limit).await {
             tracing::debug!("{error}");
         }
-        fs.client().drain(limit.saturating_sub(started_at.elapsed())).await;
+        // The queue of a busy mount is never empty, so the changes made until now have to suffice.
+        let has_sent_earlier = async {
+            fs.wait_for_replies(&fs.client().patience().without_timeout()).await.ok()?;
+            tokio::time::sleep(BUSY_AFTER).await;
+            Some(())
+        };
+        tokio::select! {
+            () = fs.client().drain(limit.saturating_sub(started_at.elapsed())) => {}
+            Some(()) = has_sent_earlier => {}
+        }
     };
     // Reads, releases and access times are not worth waiting for a silent server.
     let offline_without_changes = async {

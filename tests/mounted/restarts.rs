@@ -1,8 +1,10 @@
 //! Open files and saves, when a mount is replaced or killed.
 
-use crate::{in_own_process, mounted, shared};
+use crate::{executable, in_own_process, mounted, shared};
+use harness::broker::Broker;
 use harness::cluster::{READY_BOUND, is_mounted, is_root};
-use harness::{Mount, Process, run};
+use harness::distance::Distance;
+use harness::{Cluster, Mount, Process, run};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
@@ -32,7 +34,7 @@ fn a_busy_mount_is_replaced_and_its_open_files_stay_usable() {
         let replace = |args: &str| shared().shell(&format!(r#"kfs-mount --replace {args} "$1""#)).arg(old.path());
         let wrong = shared().dir().join("upgrader.wrong");
         fs::copy(shared().password_file("upgrader"), &wrong).unwrap();
-        fs::write(&wrong, harness::Cluster::password("another")).unwrap();
+        fs::write(&wrong, Cluster::password("another")).unwrap();
         replace(&format!("-o password_file={}", wrong.display())).refused(1).unwrap();
         assert!(status(old.path()).contains(&format!("{} (pid {})", old.path().display(), old.pid())));
 
@@ -59,6 +61,29 @@ fn a_busy_mount_is_replaced_and_its_open_files_stay_usable() {
         assert!(!status(old.path()).contains("earlier mount"));
         Mount::at(old.path()).expect("the new mount stays").unmount().unwrap();
     });
+}
+
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn a_mount_whose_queue_is_never_empty_is_replaced() {
+    let cluster = Cluster::start_small(&executable(), |_| Broker::far_kafka(Distance::of_ms(50))).unwrap();
+    cluster.user_add("steady").unwrap();
+    let old = cluster.mount_with("steady", "umount_timeout=30").unwrap();
+    let (dir, is_done) = (File::open(old.path()).unwrap(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                rustix::fs::mkdirat(&dir, format!("{number}"), 0o755.into()).unwrap();
+                std::thread::sleep(std::time::Duration::from_millis(15));
+            }
+        });
+        let replaced = cluster.shell(r#"kfs-mount --replace "$1""#).arg(old.path()).finish();
+        is_done.store(true, Ordering::Relaxed);
+        replaced.unwrap();
+    });
+    drop(dir);
+    old.wait_gone().unwrap();
+    Mount::at(old.path()).expect("the new mount stays").unmount().unwrap();
 }
 
 #[test]

@@ -60,7 +60,8 @@ impl OldMount {
 
     /// Waits until the mount has sent its backlog, or the new one could see only part of a closed file. Blocks.
     pub fn drain(&self) -> Result<()> {
-        let mut connection = control::connect_to(&self.entry)?;
+        let mut connection = control::connect_to(&self.entry)
+            .context("cannot drain the running mount; another --replace may have been first")?;
         let (limit, start) = (Duration::from_millis(connection.hello().umount_timeout_ms), Instant::now());
         let left = connection.drain(limit, |_| ())?;
         // Changes that remain after a finished drain were written after it began.

@@ -29,9 +29,12 @@ pub struct NewNode {
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        let volume = self.volume(dir);
+        let (volume, start) = (self.volume(dir), tokio::time::Instant::now());
         let request = pin!(self.resolve_stat(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
-        let stat = volume.context().or_stale(request, || self.stale_lookup(dir, &name)).await?;
+        let stat = volume.context().or_stale(request, || self.stale_lookup(dir, &name)).await;
+        // The kernel looks a name up before it creates it.
+        let stat =
+            stat.inspect_err(|error| self.create_failed(self.removed_before(dir, name.as_bytes(), start), error))?;
         volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
         Ok(stat)
     }

@@ -24,7 +24,7 @@ const SAVE_SLOTS: u32 = 16;
 /// The pause after a request that got too little quota, so that `rm -r` at the quota does not wait for each file.
 const SHORTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// A create this soon after the removal of its name replaces that file.
-const REPLACES_WITHIN: Duration = Duration::from_secs(2);
+const REPLACES_WITHIN: Duration = Duration::from_secs(5);
 const MAX_REMOVALS: usize = 32;
 
 #[derive(Default)]
@@ -145,9 +145,14 @@ impl Fs {
 
     /// The file that a create of this name replaces.
     pub(super) fn just_removed(&self, dir: Ino, name: &[u8]) -> Option<OldFile> {
+        self.removed_before(dir, name, Instant::now())
+    }
+
+    /// [`Fs::just_removed`] for a call that began at `start`.
+    pub(super) fn removed_before(&self, dir: Ino, name: &[u8], start: Instant) -> Option<OldFile> {
         let recent = self.recent();
         let (.., old, at) = recent.removals.iter().find(|(of, old, ..)| (*of, old.as_bytes()) == (dir, name))?;
-        (at.elapsed() < REPLACES_WITHIN).then_some(*old)
+        (start.duration_since(*at) < REPLACES_WITHIN).then_some(*old)
     }
 
     /// Records a save that an outage has stopped between the removal and the create.

@@ -20,18 +20,14 @@ fn an_fsync_takes_one_record_and_one_round_trip() {
     const TRANSACTIONS: u64 = 20;
     const FSYNCS: u64 = 3 * TRANSACTIONS;
     with_database(async |fs, dir, db| {
-        // Quota reservations start small and double, which costs records only at first.
-        for _ in 0..2 * TRANSACTIONS {
-            commit(fs, dir, db).await;
-        }
         let (before, start) = (fs.client().status().counters.records_sent, Instant::now());
         for _ in 0..TRANSACTIONS {
             commit(fs, dir, db).await;
         }
         let records = fs.client().status().counters.records_sent - before;
         let trips = start.elapsed().div_duration_f64(ROUND_TRIP) as u64;
-        // Deleted journals are released twice a second.
-        assert!(records <= FSYNCS + 12 && trips <= FSYNCS + 6, "{records} records, {trips} round trips");
+        // Under a quota, each deleted journal is released at once, and nothing waits for that.
+        assert!(records <= FSYNCS + TRANSACTIONS + 6 && trips <= FSYNCS + 6, "{records} records, {trips} round trips");
     });
 }
 

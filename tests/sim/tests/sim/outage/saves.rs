@@ -184,6 +184,12 @@ async fn perform(fs: &Fs, dir: u64, step: Step, handle: &mut Option<u64>) -> Res
         Ftruncate => _ = fs.setattr(file(), SetAttr { size: Some(0), ..SetAttr::default() }, p).await?,
         Unlink => fs.unlink(dir, b"file", p).await?,
         Create(name) => {
+            // The kernel looks the name up first.
+            if let Err(error) = fs.lookup(dir, name.as_bytes(), p).await
+                && !error.is(proto::message::Refusal::NotFound)
+            {
+                return Err(error);
+            }
             *handle = Some(fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await?.1.handle)
         }
         Rename(from, to) => fs.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, p).await?,
