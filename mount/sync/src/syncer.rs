@@ -10,7 +10,7 @@ use crate::apply::ledger::{Ledger, RolledBack};
 use crate::apply::transfers::Transfers;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::Disk;
-use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, omits_content};
+use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
 use crate::remote::Namespaces;
@@ -448,7 +448,8 @@ impl<'a> Syncer<'a> {
             let skipped = || survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck());
             report.unlisted_harmless = skipped().skip(MAX_LISTED).filter(|(_, it)| !omits_content(it.why)).count();
             report.skipped = List::with_reasons(skipped());
-            report.questions = Question::group(&self.disk.root, self.deletions.questions().chain(skipped()));
+            let sides = Sides { local: self.disk.root.as_path(), remote: self.pairing.remote.as_ref() };
+            report.questions = Question::group(sides, self.deletions.questions().chain(skipped()));
             news
         });
         news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));

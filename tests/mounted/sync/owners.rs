@@ -48,7 +48,7 @@ fn a_share_outlives_its_owner_until_the_administrator_deletes_it() {
     let [owner, member, heir] = ["founder", "colleague", "heir"].map(|name| User::add(shared(), name));
     owner.output("mkdir /team");
     let early = member.kfs("sync b --once --init /Shared/founder/team").refused(1).unwrap();
-    assert!(early.contains("nobody has shared this"), "{early}");
+    assert!(early.contains("nobody has shared that"), "{early}");
     owner.output("share /team colleague --rw");
     member.output("sync b --once --init /Shared/founder/team");
     let syncer = member.keep_syncing("b");

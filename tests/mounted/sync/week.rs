@@ -89,6 +89,9 @@ fn a_question_is_in_the_status_the_doctor_and_one_notification() {
     eventually("the uploads", || user.output("ls /s") == "-$(x) <b>.key\n2.key\nother\n");
     let notified = user.sh("cat notified");
     assert!(notified.matches('|').count() == 2 && notified.contains("-$(x) &lt;b&gt;.key"), "{notified}");
+
+    user.sh("echo '*.own' >a/.kfsignore; mv a/other a/other.own");
+    eventually("the question", || kfs("status a").run().unwrap().text().contains("there: kfs rm -r /s/other\n"));
 }
 
 impl Week {

@@ -32,7 +32,7 @@ pub struct Reason {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remedy {
     Answer(Decision),
-    /// A command that takes the paths as its arguments.
+    /// A command that takes the remote paths as its arguments.
     Command(&'static str),
     Advice(&'static str),
 }
@@ -59,7 +59,7 @@ impl fmt::Display for Reason {
         out.write_str(self.why)?;
         self.remedies.iter().try_for_each(|(effect, remedy)| match remedy {
             Remedy::Answer(decision) => write!(out, "; to {effect}, run kfs sync with {} --hold PATH", decision.flag()),
-            Remedy::Command(command) => write!(out, "; to {effect}, run `{command}` on it"),
+            Remedy::Command(command) => write!(out, "; to {effect}, run `{command}` on its remote path"),
             Remedy::Advice(advice) => write!(out, "; to {effect}, {advice}"),
         })
     }

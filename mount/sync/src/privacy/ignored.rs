@@ -63,9 +63,12 @@ impl Ignored {
     }
 }
 
-/// Whether the entry's directory has another name in common with `source`, or has nothing else yet.
+/// Whether the entry's directory has another name in common with `source`, or has nothing else yet and no other rules.
 fn is_in_copy_of(source: &RelPath, entry: &RelPath, disk: &Disk) -> bool {
     let names = disk.join(&entry.parent()).read_dir().into_iter().flatten().flatten().map(|it| it.file_name());
     let mut others = names.filter(|name| name.as_encoded_bytes() != entry.name() && name != IGNORE_FILE).peekable();
-    others.peek().is_none() || others.any(|name| disk.join(source).join(name).symlink_metadata().is_ok())
+    let rules = |dir: &RelPath| std::fs::read(disk.join(dir).join(IGNORE_FILE)).ok();
+    let has_other_rules = || rules(&entry.parent()).is_some_and(|own| Some(own) != rules(source));
+    others.peek().is_none() && !has_other_rules()
+        || others.any(|name| disk.join(source).join(name).symlink_metadata().is_ok())
 }

@@ -490,6 +490,17 @@ fn an_ignore_file_from_another_tree_is_no_consent() {
 }
 
 #[test]
+fn a_directory_with_rules_of_its_own_is_no_copy() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mkdir -p {one,two}/manual; echo 1 >one/manual/index; echo 2 >two/manual/index
+            echo manual >one/.kfsignore; echo '*.o' >two/.kfsignore");
+        assert_eq!(laptop.sync().await.named(), []);
+        let server = laptop.server().await;
+        assert!(server.contains("two/manual/index") && !server.contains("one/manual"), "{server}");
+    });
+}
+
+#[test]
 fn only_a_deliberate_copy_of_an_ignored_file_is_consent() {
     for keeps_running in [false, true] {
         Laptop::test(async |laptop| {

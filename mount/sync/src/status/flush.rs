@@ -70,7 +70,7 @@ fn judge(report: &Report) -> Verdict {
     skipped.count -= report.skipped.items.len() - skipped.items.len() + report.unlisted_harmless;
     require_empty(&report.errors, "paths could not be synced")?;
     require_empty(&report.pending, "paths are still pending")?;
-    require_empty(&skipped, "paths are skipped")?;
+    require_empty(&skipped, "paths are skipped or wait for your answer")?;
     // The differences of a send-only folder are remote changes.
     if report.direction != Direction::SendOnly || report.read_only {
         require_empty(&report.differences, "local changes stay in this one-way folder")?;

@@ -1,7 +1,7 @@
 //! Groups the paths that wait for the user into questions, each with its reason and its commands.
 
 use super::MAX_LISTED;
-use crate::model::{Reason, RelPath, Remedy, with_path};
+use crate::model::{Reason, RelPath, Remedy, Sides, with_path};
 use kfs_sys::text::quoted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ struct Answer {
 
 impl Question {
     /// One for each reason that has remedies.
-    pub(crate) fn group<'a>(folder: &Path, all: impl Iterator<Item = (&'a RelPath, Reason)>) -> Vec<Question> {
+    pub(crate) fn group<'a>(sides: Sides<&Path>, all: impl Iterator<Item = (&'a RelPath, Reason)>) -> Vec<Question> {
         let mut groups = BTreeMap::<Reason, Vec<&RelPath>>::new();
         all.filter(|(_, it)| !it.remedies.is_empty()).for_each(|(path, it)| groups.entry(it).or_default().push(path));
         let question = |(reason, paths): (&Reason, &Vec<&RelPath>)| {
@@ -43,7 +43,7 @@ impl Question {
                 true => Vec::from_iter((!common.is_root()).then_some(&common)),
                 false => paths.iter().copied().take(MAX_LISTED).collect(),
             };
-            Question::new(folder, *reason, paths, &holds)
+            Question::new(sides, *reason, paths, &holds)
         };
         groups.iter().map(question).collect()
     }
@@ -62,10 +62,11 @@ impl Question {
         std::iter::once(format!("QUESTION: {}", self.summary())).chain(self.answers.iter().map(line))
     }
 
-    fn new(folder: &Path, reason: Reason, paths: &[&RelPath], holds: &[&RelPath]) -> Question {
+    fn new(sides: Sides<&Path>, reason: Reason, paths: &[&RelPath], holds: &[&RelPath]) -> Question {
         let named = &paths[..paths.len().min(MAX_NAMED)];
         let holds = String::from_iter(holds.iter().map(|path| with_path(" --hold PATH", path)));
-        let files = String::from_iter(named.iter().map(|path| format!(" {}", quoted(folder.join(path.as_path())))));
+        let (folder, remote) = (sides.local, |path: &RelPath| Path::new("/").join(sides.remote).join(path.as_path()));
+        let files = String::from_iter(named.iter().map(|path| format!(" {}", quoted(remote(path)))));
         let answer = |(effect, remedy): &(&str, Remedy)| {
             let (command, advice) = match remedy {
                 Remedy::Answer(it) => (Some(format!("kfs sync {} --once {}{holds}", quoted(folder), it.flag())), None),

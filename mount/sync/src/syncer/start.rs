@@ -22,8 +22,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-const NO_SHARE: &str = "nobody has shared this with you; `kfs shares` lists your shares";
-
 /// `pairing` includes the command line. `folder` is `None` if `dir` is not paired yet.
 pub async fn prepare<'a>(
     args: &'a Options,
@@ -48,7 +46,7 @@ pub async fn prepare<'a>(
     // A real /Shared would hide the shares that arrive later.
     let names = Vec::from_iter(Path::new(&pairing.remote).iter().filter(|name| *name != "/"));
     if root.is_none() && names.len() > 2 && names[0] == SHARED {
-        ensure!(home.find(names[0]).await?.is_some(), "{}: {NO_SHARE}", shown(&pairing.remote));
+        ensure!(home.find(names[0]).await?.is_some(), "nobody has shared that folder with you; see `kfs shares`");
     }
     let is_dir = root.as_ref().is_none_or(|attr| attr.kind == FileKind::Dir);
     ensure!(is_dir || args.init.is_none(), "{}: not a directory", shown(&pairing.remote));
