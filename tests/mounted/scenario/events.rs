@@ -194,6 +194,9 @@ fn rename_around_ignored_file(world: &mut World) -> Result<()> {
     world.settle_within(Some(&project))?;
     world.log(renamer, "rename project/config");
     sh(&world.devices[renamer].local(&project), "mv config settings", &[])?;
+    world.wait_for_status(id, |status| status["questions"][0]["kind"] == "rule_ended")?;
+    world.log(id, "answer with a new rule");
+    fs::write(world.devices[id].local(&project).join(".kfsignore"), "/settings/private.key\n")?;
     world.settle_within(Some(&project))?;
     let local = files::read(&world.devices[id].local(&project), &project)?;
     ensure!(local.values().any(|content| content.is_ignored()), "lost: the ignored file in {project:?}");
