@@ -57,6 +57,7 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
             tokio::time::sleep(Duration::from_secs(60)).await;
 
             let reader = script.mount(1, |config| config.journal = None).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
             let (fs, before) = (&reader.fs, script.end());
             JoinSet::from_iter(inos.into_iter().map(|ino| read(fs.client().clone(), ino))).join_all().await;
             assert_eq!(script.end() - before, 1);
