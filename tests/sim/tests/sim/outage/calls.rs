@@ -10,6 +10,7 @@ use proto::log::altered::Altered;
 use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, RenameHow, XattrHow};
 use proto::{Name, Time};
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -270,7 +271,7 @@ impl Scenario {
         let begins = Instant::now() + Duration::from_secs(1);
         let result = CALLS.map(|_| Arc::new(Mutex::new(CallResult::Error)));
         let mut last_call = begins;
-        for ((call, place), result) in CALLS.into_iter().zip(places).zip(result.clone()) {
+        for ((call, place), result) in CALLS.into_iter().zip(places.clone()).zip(result.clone()) {
             let jitter = Duration::from_millis(rng.below(ROUND_TRIP_MS));
             let at = match self.moment {
                 Moment::LongBefore => begins + Duration::from_secs(15) + jitter,
@@ -295,6 +296,7 @@ impl Scenario {
         let waited = if self.trouble == ExtraFault::KilledInCall { TIMEOUT / 2 } else { TIMEOUT * 3 / 2 };
         tokio::time::sleep_until(last_call + waited).await;
         let named_in_outage = laptop.fs.client().failed_calls();
+        let open_lists = read_open_lists(&script.journal_dir(0));
         if is_killed {
             laptop.kill();
         }
@@ -305,6 +307,8 @@ impl Scenario {
         if is_killed {
             drop(laptop);
             sleep(Duration::from_secs(1)).await;
+            // A simulated kill runs destructors, which empty these lists. A real one does not.
+            open_lists.iter().for_each(|(path, list)| std::fs::write(path, list).expect("writes"));
             laptop = self.mount(script, 0).await;
         }
         laptop.fs.client().drain(LONG_OUTAGE).await;
@@ -313,12 +317,12 @@ impl Scenario {
         let (own, found) = (states(&laptop).await, states(&desktop).await);
         let named = laptop.fs.client().failed_calls();
         let mut wrong = Vec::new();
-        for (((call, result), own), found) in CALLS.into_iter().zip(result).zip(own).zip(found) {
+        for ((((call, result), own), found), place) in CALLS.into_iter().zip(result).zip(own).zip(found).zip(places) {
             let ([before, after], result) = (&healthy[call], *result.lock().unwrap());
             let names = |lines: &[String]| lines.iter().any(|line| line.contains(&format!("\"{call}/")));
             let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == ExtraFault::KilledInCall);
             // Once submitted, this is replayed like a write, and the next mount names the files that were open.
-            let names_open_files = laptop.fs.client().interrupted_files().len() == CALLS.len();
+            let names_open_files = laptop.fs.client().interrupted_files().contains(&proto::Ino(place.file));
             let is_reported =
                 is_reported || call == "truncate" && self.trouble == ExtraFault::KilledInCall && names_open_files;
             let is_right = match result {
@@ -362,6 +366,13 @@ impl Scenario {
         }
         mount
     }
+}
+
+/// The lists of open files that lie beside the journals.
+fn read_open_lists(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let paths = std::fs::read_dir(dir).expect("lists").map(|entry| entry.expect("lists").path());
+    let lists = paths.filter(|path| path.extension().is_some_and(|extension| extension == "open"));
+    lists.map(|path| (path.clone(), std::fs::read(path).expect("reads"))).collect()
 }
 
 async fn prepare(fs: &Fs, name: &str) -> Place {
