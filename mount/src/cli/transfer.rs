@@ -35,6 +35,10 @@ pub(super) struct PutArgs {
     /// Move only files that were last written or renamed at least this long ago, such as 30s or 5m.
     #[arg(long, value_name = "TIME", requires = "moves", value_parser = humantime::parse_duration)]
     min_age: Option<Duration>,
+    /// Also move files from a directory that this machine exports by NFS. kfs cannot see writers there, so they must
+    /// write under an excluded name and then rename.
+    #[arg(long, requires = "moves")]
+    allow_nfs_export: bool,
     /// Local sources, then the remote target, which is created if it ends in `/`. A single path is uploaded to the
     /// root. `-` is standard input.
     #[arg(required = true)]
@@ -84,29 +88,32 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
     let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run;
-    let move_after = args.moves.then(|| args.min_age.unwrap_or_default());
+    let moving = args.moves.then_some(args);
     with_uploads(&config, async |home, uploaders| {
         check_paths(home, &[to.into()], if is_source { Intent::Create } else { Intent::Change }).await?;
         if (may_ask || args.moves) && !is_source && args.flags.copy.target() == TargetMode::Auto {
             confirm_target(home, sources, to, may_ask).await?;
         }
-        upload(home, uploaders, &args.flags, sources, to, move_after, &config)
+        upload(home, uploaders, &args.flags, sources, to, moving, &config)
             .await
             .map_err(|error| explain_missing(error, &[to.into()]))
     })
 }
 
+/// `moving` has the flags of `--move`.
 pub(super) async fn upload(
     home: &Remote,
     uploaders: &Uploaders,
     flags: &Flags,
     sources: &[OsString],
     to: &OsStr,
-    move_after: Option<Duration>,
+    moving: Option<&PutArgs>,
     config: &Config,
 ) -> Result<()> {
+    let move_after = moving.map(|args| args.min_age.unwrap_or_default());
+    let allow_nfs_export = moving.is_some_and(|args| args.allow_nfs_export);
     let work = async |options: Options<'_>, terminal: &Terminal| {
-        transfer::put(home, uploaders, sources, to, Options { move_after, ..options }, terminal).await
+        transfer::put(home, uploaders, sources, to, Options { move_after, allow_nfs_export, ..options }, terminal).await
     };
     flags.run(Some("uploaded"), Some(config), work).await
 }

@@ -2,6 +2,7 @@
 
 mod blocks;
 mod durability;
+mod exports;
 mod listing;
 mod moving;
 mod source;

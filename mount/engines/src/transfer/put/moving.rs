@@ -5,6 +5,7 @@
 
 use super::blocks::Blocks;
 use super::durability::Durability;
+use super::exports::Exports;
 use super::source::{self, Source};
 use super::{Entry, Put};
 use crate::remote::{RemoteError, is_connection_failure};
@@ -27,6 +28,8 @@ use std::time::Duration;
 /// Chooses the files to move.
 pub struct Mover {
     min_age: Duration,
+    /// Empty if the user allows them.
+    exports: Exports,
     /// The source of each target.
     claims: RefCell<BTreeMap<(Ino, Name), PathBuf>>,
     young: Cell<usize>,
@@ -36,13 +39,14 @@ impl Mover {
     pub(super) fn new(sources: &[OsString], min_age: Duration, run: &Run<'_>) -> Result<Mover> {
         ensure!(sources.iter().all(|source| source != STANDARD), "--move cannot delete standard input; omit it");
         let (dirs, files): (Vec<&Path>, Vec<&Path>) = sources.iter().map(Path::new).partition(|path| path.is_dir());
+        let exports = if run.options.allow_nfs_export { Exports::default() } else { Exports::read()? };
         for dir in dirs {
-            source::check_directory(dir).with_context(|| unmovable(dir))?;
+            source::check_directory(dir).and_then(|()| exports.check(dir)).with_context(|| unmovable(dir))?;
         }
         for dir in BTreeSet::from_iter(files.into_iter().map(dir_of).filter(|_| !run.options.dry_run)) {
             source::recover(dir, run.reporter);
         }
-        Ok(Mover { min_age, claims: RefCell::default(), young: Cell::new(0) })
+        Ok(Mover { min_age, exports, claims: RefCell::default(), young: Cell::new(0) })
     }
 
     /// Whether to move this file to `place`.
@@ -51,6 +55,7 @@ impl Mover {
             self.young.update(|count| count + 1);
             return Ok(false);
         }
+        self.exports.check(dir_of(&file.source)).with_context(|| unmovable(&file.source))?;
         let mut claims = self.claims.borrow_mut();
         let first = claims.entry(place.clone()).or_insert_with(|| file.source.clone());
         ensure!(
