@@ -195,6 +195,23 @@ pub(in crate::log) fn is_interruption(reason: &str) -> bool {
         .any(|sign| reason.contains(sign))
 }
 
+/// Whether a login has failed for a reason that passes: MSK's limit on new connections, or an OIDC token endpoint that
+/// libcurl cannot reach. librdkafka retries both, but reports them like wrong credentials.
+fn is_login_outage(reason: &str) -> bool {
+    const CURL_ERRORS: [&str; 8] = [
+        "Could not resolve",
+        "Resolving timed out",
+        "Failed to connect",
+        "Connection time",
+        "Operation timed out",
+        "Send failure",
+        "Recv failure",
+        "Empty reply",
+    ];
+    let token_error = reason.split_once("Failed to acquire SASL OAUTHBEARER token: ").map_or("", |(_, error)| error);
+    reason.contains("Too many connects") || CURL_ERRORS.iter().any(|start| token_error.starts_with(start))
+}
+
 /// The latest error that a client has reported.
 #[derive(Clone, Default)]
 pub(super) struct LastError {
@@ -230,7 +247,9 @@ impl LastError {
     /// The message of a TLS or SASL failure, which a retry will not fix.
     pub(super) fn refused(&self) -> Option<String> {
         match &*self.error.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason)) if !is_interruption(reason) => {
+            Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason))
+                if !is_interruption(reason) && !is_login_outage(reason) =>
+            {
                 Some(reason.clone())
             }
             _ => None,

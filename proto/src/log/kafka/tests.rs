@@ -411,3 +411,20 @@ fn a_login_that_a_broker_failure_interrupts_is_not_a_refusal() {
         );
     }
 }
+
+#[test]
+fn a_connection_limit_or_an_unreachable_token_endpoint_is_not_a_refusal() {
+    let token = |error: &str| format!("Failed to acquire SASL OAUTHBEARER token: {error}");
+    for (reason, is_refusal) in [
+        ("SASL authentication error: [1f]: Too many connects (after 9ms in state AUTH_REQ)".to_owned(), false),
+        ("SASL authentication error: [1f]: Access denied".to_owned(), true),
+        (token("Could not resolve host: login.example"), false),
+        (token("Failed to connect to login.example port 443 after 2 ms"), false),
+        (token(r#"{"error":"invalid_client"}"#), true),
+        (token("SSL certificate problem: self-signed certificate"), true),
+    ] {
+        let last_error = LastError::default();
+        last_error.note(RDKafkaErrorCode::Authentication, &reason);
+        assert_eq!(last_error.refused().is_some(), is_refusal, "{reason}");
+    }
+}
