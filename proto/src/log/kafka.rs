@@ -132,6 +132,9 @@ const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// A broker that has just started may not know its topics for this long.
+const MISSING_AFTER: Duration = Duration::from_secs(15);
+
 /// Even a new client gets outdated leaders from a broker that has just woken.
 const TRIM_RETRY_TIME: Duration = Duration::from_secs(5);
 const TRIM_RETRY_PAUSE: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use super::acl::Operation;
 use super::client::{self, Callbacks};
 use super::inspect::{Inspector, TopicState, topic_state};
 use super::native::ClientKind;
-use super::{Cluster, KafkaSettings, retry_query};
+use super::{Cluster, KafkaSettings, MISSING_AFTER, retry_query};
 use crate::log::{LogError, Topic};
 use bytes::Bytes;
 use rdkafka::client::Client;
@@ -14,12 +14,14 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const MAX_NAME_BYTES: usize = 249;
 const EVENT_POLL: Duration = Duration::from_millis(10);
 const MISSING: &str = "the topic does not exist; check its name, or create it with `kafka-topics.sh --create`";
 const FORBIDDEN: &str = "topic authorization failed; ask for an ACL that allows your Kafka principal Write on it";
+const MISDATED: &str = "their time is too far from the broker's; correct this machine's clock, or set \
+    message.timestamp.type=LogAppendTime on the topic";
 
 const DEFAULTS: &[(&str, &str)] = &[
     // Java's producers choose the same partition for a key.
@@ -42,6 +44,8 @@ pub struct Publisher {
     cluster: Cluster,
     topic: String,
     producer: Option<Arc<BaseProducer<Callbacks>>>,
+    /// Since when every send has found the topic missing.
+    missing_since: Option<Instant>,
 }
 
 impl Publisher {
@@ -54,7 +58,7 @@ impl Publisher {
         if topic.starts_with("__") || Topic::ALL.iter().any(|own| settings.topic_name(*own) == topic) {
             return Err("the topic is reserved for kfs or Kafka; create a separate one");
         }
-        Ok(Publisher { cluster: Cluster::new(settings), topic: topic.to_owned(), producer: None })
+        Ok(Publisher { cluster: Cluster::new(settings), topic: topic.to_owned(), producer: None, missing_since: None })
     }
 
     /// Fails if the topic is missing or forbidden. Writes nothing.
@@ -76,6 +80,16 @@ impl Publisher {
     /// Sends pairs of key and value, and waits until all in-sync replicas have them. After an error, any of them may be
     /// stored, and the next call starts with a new client.
     pub fn send(&mut self, records: &[(Bytes, String)]) -> Result<(), LogError> {
+        let sent = self.send_once(records);
+        self.wait_for_topic(sent, Instant::now())
+    }
+
+    /// Closes the client until the next call. An idle one would queue events, and its token would expire.
+    pub fn disconnect(&mut self) {
+        self.producer = None;
+    }
+
+    fn send_once(&mut self, records: &[(Bytes, String)]) -> Result<(), LogError> {
         let (producer, (report, reports)) = (self.take_producer()?, channel());
         for (key, value) in records {
             let record = BaseRecord::with_opaque_to(&self.topic, Box::new(report.clone())).key(&key[..]).payload(value);
@@ -92,9 +106,14 @@ impl Publisher {
         Ok(())
     }
 
-    /// Closes the client until the next call. An idle one would queue events, and its token would expire.
-    pub fn disconnect(&mut self) {
-        self.producer = None;
+    /// Treats a missing topic as an outage at first. librdkafka's own grace covers only a topic that is new to it.
+    fn wait_for_topic(&mut self, sent: Result<(), LogError>, now: Instant) -> Result<(), LogError> {
+        let is_missing = matches!(&sent, Err(LogError::Refused { reason, .. }) if reason == MISSING);
+        self.missing_since = self.missing_since.or(Some(now)).filter(|_| is_missing);
+        if self.missing_since.is_some_and(|since| now < since + MISSING_AFTER) {
+            return Err(self.unconfirmed(Some(format!("broker metadata lack the topic {}", self.topic))));
+        }
+        sent
     }
 
     fn take_producer(&mut self) -> Result<Arc<BaseProducer<Callbacks>>, LogError> {
@@ -124,6 +143,7 @@ impl Publisher {
         match error.rdkafka_error_code() {
             _ if client::is_no_topic(error) => self.refused(MISSING),
             Some(TopicAuthorizationFailed) => self.refused(FORBIDDEN),
+            Some(RDKafkaErrorCode::InvalidTimestamp) => self.refused(MISDATED),
             Some(code)
                 if client::is_transient(code) || matches!(code, NotEnoughReplicas | NotEnoughReplicasAfterAppend) =>
             {
@@ -158,5 +178,39 @@ impl ProducerContext for Callbacks {
     fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
         // The caller may have given up.
         let _ = report.send(result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::kafka::tests::mocked;
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+
+    #[test]
+    fn a_topic_counts_as_missing_only_after_a_broker_has_had_time_to_start() {
+        use RDKafkaErrorCode::{AllBrokersDown, UnknownTopicOrPartition as Unknown};
+        let (mut publisher, start) = (Publisher::new(KafkaSettings::new("b:1", "t"), "files").unwrap(), Instant::now());
+        for (secs, code, is_permanent) in [
+            (0, Unknown, false),
+            (14, Unknown, false),
+            (20, AllBrokersDown, false),
+            (60, Unknown, false),
+            (75, Unknown, true),
+        ] {
+            let sent = Err(publisher.failure(&KafkaError::MessageProduction(code)));
+            let error = publisher.wait_for_topic(sent, start + Duration::from_secs(secs)).unwrap_err();
+            assert_eq!(matches!(error, LogError::Refused { .. }), is_permanent, "after {secs} s: {error}");
+        }
+    }
+
+    #[test]
+    fn a_refused_timestamp_points_to_the_clock() {
+        let (broker, _log) = mocked();
+        broker.create_topic("files", 1, 1).unwrap();
+        broker.request_errors(RDKafkaApiKey::Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_TIMESTAMP]);
+        let mut publisher = Publisher::new(KafkaSettings::new(broker.bootstrap_servers(), "t"), "files").unwrap();
+        let error = publisher.send(&[("key".into(), "value".into())]).unwrap_err();
+        assert!(matches!(&error, LogError::Refused { reason, .. } if reason == MISDATED), "{error}");
     }
 }

@@ -6,6 +6,7 @@
 
 use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, serve_events, stall_check_timeout};
 use crate::log::connection::{Action, Sample};
+use crate::log::kafka::MISSING_AFTER;
 use crate::log::{Sink, Topic};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode;
@@ -17,8 +18,6 @@ use tokio::sync::watch;
 
 /// A late reply is lost, so each query for the leaders waits twice as long as the last, up to this.
 const MAX_LEADER_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-/// A broker that has just started may not know its topics for this long.
-const MISSING_AFTER: Duration = Duration::from_secs(15);
 
 impl Reader {
     /// Whether the policy wants a new consumer. Unlike a producer, a consumer loses nothing if it bootstraps that way.
