@@ -50,6 +50,8 @@ pub(super) trait Native: Send + Sync + 'static {
 
     fn reply_time(&self) -> Duration;
 
+    fn knows_cluster(&self) -> bool;
+
     /// Adds bootstrap addresses. librdkafka forgets them once it has metadata.
     fn add_brokers(&self, addresses: &[String]);
 
@@ -64,6 +66,10 @@ impl<T: ClientKind> Native for T {
 
     fn reply_time(&self) -> Duration {
         T::REPLY_TIME
+    }
+
+    fn knows_cluster(&self) -> bool {
+        cluster_id(self.base()).is_some()
     }
 
     fn add_brokers(&self, addresses: &[String]) {

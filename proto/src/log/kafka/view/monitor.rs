@@ -15,6 +15,8 @@ const IDLE_TICK: Duration = Duration::from_secs(1);
 const BUSY_TICK: Duration = Duration::from_millis(250);
 /// How long a new client waits for its first address before it gets the others.
 const FIRST_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The same, if that address sends bytes but no metadata. A proxy completes its TLS handshake even without a broker.
+const FIRST_METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long all configured addresses may be silent before saved ones are tried.
 const CONFIGURED_ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Trouble counts as ongoing for this long after its last sign.
@@ -48,6 +50,7 @@ struct Member {
     callbacks: Callbacks,
     reply_time: Duration,
     opened_at: Instant,
+    is_bootstrap_checked: AtomicBool,
     /// The bootstrap addresses that it has been given.
     addresses: Mutex<Vec<String>>,
 }
@@ -69,6 +72,7 @@ impl Monitor {
             callbacks: client.callbacks().clone(),
             reply_time: client.reply_time(),
             opened_at: Instant::now(),
+            is_bootstrap_checked: AtomicBool::new(false),
             addresses: Mutex::new(addresses),
         };
         let mut state = lock(&self.state);
@@ -133,6 +137,13 @@ impl Member {
         !sockets.has_had_reply() && (sockets.have_all_failed() || self.opened_at.elapsed() >= timeout)
     }
 
+    /// Whether the client's first metadata are overdue. True at most once.
+    fn take_stalled_bootstrap(&self) -> bool {
+        self.opened_at.elapsed() >= FIRST_METADATA_TIMEOUT
+            && !self.is_bootstrap_checked.swap(true, Ordering::Relaxed)
+            && self.client.upgrade().is_some_and(|client| !client.knows_cluster())
+    }
+
     fn add_addresses(&self, mut addresses: Vec<String>) {
         let mut given = lock(&self.addresses);
         addresses.retain(|address| !given.contains(address));
@@ -177,7 +188,8 @@ fn check_clients(view: &View) -> bool {
             callbacks.sockets.unresponsive(member.reply_time + callbacks.throttling.delay().unwrap_or_default());
         let was_disconnected = callbacks.sockets.block(&blocked);
         let has_failed = member.has_failed(FIRST_ADDRESS_TIMEOUT);
-        if has_failed || was_disconnected && !callbacks.sockets.has_left_bootstrap() {
+        if has_failed || member.take_stalled_bootstrap() || was_disconnected && !callbacks.sockets.has_left_bootstrap()
+        {
             member.add_addresses(view.addresses());
         }
         // librdkafka skips its own refresh if no other broker is connected at the moment of the failure.

@@ -8,6 +8,8 @@ use crate::log::{Log, Start, block_on};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::RDKafkaApiKey;
+use std::io::Write;
+use std::net::TcpListener;
 
 type Brokers = MockCluster<'static, DefaultProducerContext>;
 
@@ -53,6 +55,24 @@ fn new_clients_work_while_the_configured_broker_is_down() {
     let log = KafkaLog::connect_for_login(settings).unwrap();
     let mut records = log.read_from(&[(Topic::Chunks, 0, Start::At(0))]).unwrap();
     assert_eq!(next_ignoring_outages(&mut records).unwrap().value, "first");
+}
+
+#[test]
+fn a_new_client_leaves_a_proxy_that_greets_but_has_no_broker() {
+    let ((_brokers, mut settings), proxy) = (start(), TcpListener::bind("127.0.0.1:0").unwrap());
+    settings.brokers = format!("{},{}", proxy.local_addr().unwrap(), settings.brokers);
+    // librdkafka would give up the connection only later.
+    settings.timeout = Duration::from_secs(20);
+    std::thread::spawn(move || {
+        let mut held = Vec::new();
+        for mut stream in proxy.incoming().flatten() {
+            let _ = stream.write_all(&[0; 2]);
+            held.push(stream);
+        }
+    });
+    let view = View::of(&settings);
+    *view.topology() = Topology::new(&settings.brokers, 0);
+    assert_eq!(append(&KafkaLog::connect_for_login(settings).unwrap(), Topic::Auth, "login").unwrap(), 0);
 }
 
 #[test]
