@@ -167,7 +167,8 @@ impl TopicDescription {
                 (Unusable, "Kafka refuses kfs's records, which have no key")
             }
             "cleanup.policy" if value != "delete" => (Advisory, "old records are never deleted"),
-            "compression.type" if value != "uncompressed" => {
+            // Redpanda reports `uncompressed` as `none`.
+            "compression.type" if !matches!(value, "uncompressed" | "none") => {
                 (Advisory, "an oversized compressed batch can stop all consumers")
             }
             "retention.bytes" if durable && below(i64::MAX) => (Unsafe, DELETES),
@@ -224,6 +225,8 @@ mod tests {
             (Topic::Auth, 1, 1, "cleanup.policy=compact,delete", Some(Unusable)),
             (Topic::Requests, 1, 1, "message.timestamp.type=CreateTime", Some(Unusable)),
             (Topic::Bulk, 1, 1, "max.message.bytes=131072", Some(Unusable)),
+            (Topic::Bulk, 1, 1, "compression.type=producer", Some(Advisory)),
+            (Topic::Bulk, 1, 1, "compression.type=none", None),
             (Topic::Bulk, 1, 1, "segment.bytes=1073741824", Some(Advisory)),
             (Topic::Bulk, 1, 1, "segment.ms=604800000", Some(Advisory)),
             (Topic::Chunks, 1, 1, "segment.ms=604800000", None),
