@@ -1,7 +1,8 @@
 //! One server's prefix in an S3 bucket.
 //!
 //! Requests are retried through an outage. A read fails only if it is not throttled and the marker object is readable at
-//! the same time. Even then only a missing or truncated object counts as damaged. No object is ever overwritten.
+//! the same time. Even then only a missing or truncated object counts as damaged. No object is overwritten, provided
+//! that the store honours `If-None-Match`.
 
 mod crypto;
 mod failure;
@@ -124,8 +125,8 @@ impl Bucket {
     /// Tries each kind of request that a server needs, and leaves the marker.
     pub async fn initialise(&self) -> Result<(), S3Error> {
         let create_marker = |store| create(store, MARKER.into(), "kfs keeps pack files here. Do not edit.\n".into());
-        if self.probe(1).await?.is_versioned {
-            tracing::warn!("{self} {}; {}", probe::VERSIONED, probe::FIX_VERSIONED);
+        for (problem, fix) in self.probe(1).await?.warnings() {
+            tracing::warn!("{self} {problem}; {fix}");
         }
         self.retry_transient(create_marker).await.map(drop)
     }

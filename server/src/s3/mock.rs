@@ -23,6 +23,7 @@ pub(crate) struct State {
     pub objects: BTreeMap<String, Vec<u8>>,
     pub quota_bytes: Option<usize>,
     pub is_versioned: bool,
+    pub honours_if_none_match: bool,
     /// The size of each range that was served.
     pub range_bytes: Vec<usize>,
     /// Requests whose first line contains the text get this status and error code.
@@ -68,7 +69,8 @@ impl State {
         let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name));
         let mut body = vec![0; header("content-length: ").unwrap_or("0").parse().ok()?];
         reader.read_exact(&mut body).ok()?;
-        let (mut status, mut body) = match self.execute(head.first()?, body) {
+        let must_be_new = self.honours_if_none_match && header("if-none-match: ").is_some();
+        let (mut status, mut body) = match self.execute(head.first()?, body, must_be_new) {
             Ok(body) => (200, body),
             Err((status, code)) => (status, format!("<Error><Code>{code}</Code></Error>").into_bytes()),
         };
@@ -84,7 +86,7 @@ impl State {
         stream.write_all(&[head.into_bytes(), body].concat()).ok()
     }
 
-    fn execute(&mut self, line: &str, body: Vec<u8>) -> Result<Vec<u8>, (u16, &'static str)> {
+    fn execute(&mut self, line: &str, body: Vec<u8>, must_be_new: bool) -> Result<Vec<u8>, (u16, &'static str)> {
         if let Some((_, status, code)) = self.failing.filter(|(text, ..)| line.contains(text)) {
             return Err((status, code));
         }
@@ -93,6 +95,7 @@ impl State {
         let Some(key) = url.path().strip_prefix("/b/") else { return Ok(self.page(&url).into_bytes()) };
         let used: usize = self.objects.values().map(Vec::len).sum();
         match words[0] {
+            "PUT" if must_be_new && self.objects.contains_key(key) => return Err((412, "PreconditionFailed")),
             "PUT" if self.quota_bytes.is_some_and(|quota| used + body.len() > quota) => {
                 return Err((403, "QuotaExceeded"));
             }

@@ -61,6 +61,17 @@ async fn a_probe_notices_versioning_and_leaves_nothing() {
 }
 
 #[tokio::test]
+async fn a_probe_warns_of_a_store_that_ignores_if_none_match() {
+    let mock = MockS3::start();
+    for is_honoured in [false, true] {
+        mock.state().honours_if_none_match = is_honoured;
+        let mut warnings = mock.bucket().probe(10).await.unwrap().warnings();
+        assert_eq!(warnings.any(|(_, fix)| fix.contains("If-None-Match")), !is_honoured);
+        assert!(mock.state().objects.is_empty());
+    }
+}
+
+#[tokio::test]
 async fn a_probe_names_the_operation_that_fails() {
     let cases = [
         ("PUT", "QuotaExceeded", "cannot upload"),
