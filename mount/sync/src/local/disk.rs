@@ -35,6 +35,9 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const MAX_FSYNCS: usize = 16;
 /// The libc crate lacks it.
 const F_SETSIG: libc::c_int = 10;
+const NFS_MAGIC: u32 = 0x6969;
+const CIFS_MAGIC: u32 = 0xff534d42;
+const SMB2_MAGIC: u32 = 0xfe534d42;
 
 pub struct Disk {
     pub root: PathBuf,
@@ -294,22 +297,52 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     Ok(with_write_access(&[from, to], rename)?)
 }
 
-/// The kernel refuses a read lease on such a file. NFS refuses most leases, so it gives no answer.
+/// The kernel refuses a read lease on such a file.
 pub fn is_open_for_writing(file: &Path) -> bool {
-    let Ok(file) = open(file) else { return false };
+    has_writer(file, lease_refused_by)
+}
+
+/// NFS refuses most leases, so it gives no answer. SMB refuses all if its server grants no oplocks, which shows on a
+/// file that nobody writes.
+fn has_writer(file: &Path, refused_by: impl Fn(&Path) -> Option<u32>) -> bool {
+    match refused_by(file) {
+        None | Some(NFS_MAGIC) => false,
+        Some(CIFS_MAGIC | SMB2_MAGIC) => {
+            file.ancestors().skip(1).all(|dir| refused_by(&dir.join(STATE_DIR).join("pairing")).is_none())
+        }
+        Some(_) => true,
+    }
+}
+
+/// The type of the file's filesystem, if that refuses a read lease as busy.
+fn lease_refused_by(file: &Path) -> Option<u32> {
+    let file = open(file).ok()?;
     // SAFETY: plain calls on an open descriptor, whose close ends the lease. A lease break sends SIGURG, which is ignored.
     let is_refused = unsafe {
         libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
             && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) != 0
     };
-    is_refused
-        && io::Error::last_os_error().kind() == ErrorKind::WouldBlock
-        && rustix::fs::fstatfs(&file).is_ok_and(|disk| disk.f_type != rustix::fs::NFS_SUPER_MAGIC)
+    if !is_refused || io::Error::last_os_error().kind() != ErrorKind::WouldBlock {
+        return None;
+    }
+    rustix::fs::fstatfs(&file).ok().map(|disk| disk.f_type as u32)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refused_lease_shows_a_writer_only_where_idle_files_get_one() {
+        let file = Path::new("/folder/dir/file");
+        let pairing = Path::new("/folder").join(STATE_DIR).join("pairing");
+        for (filesystem, grants_leases, expected) in
+            [(SMB2_MAGIC, true, true), (SMB2_MAGIC, false, false), (CIFS_MAGIC, false, false), (NFS_MAGIC, true, false)]
+        {
+            let refused_by = |path: &Path| (path == file || !grants_leases && path == pairing).then_some(filesystem);
+            assert_eq!(has_writer(file, refused_by), expected, "{filesystem:x} {grants_leases}");
+        }
+    }
 
     #[test]
     fn holes_hash_like_zeros() {
