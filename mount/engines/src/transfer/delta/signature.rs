@@ -24,7 +24,8 @@ pub struct Signature {
 /// Blocks are comparable only under equal parameters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Chunking {
-    /// Keys the hashes and also the cut points, some of which the server sees as the ends of extents.
+    /// Keys the hashes. It also seeds the cut points, some of which the server sees as the ends of extents. That hides
+    /// little, because FastCDC only XORs 64 bits into a public table.
     pub key: [u8; 32],
     pub average_bytes: u32,
 }
