@@ -5,8 +5,8 @@
 //! for a limited time (Evans, "A Scalable Concurrent malloc(3) Implementation for FreeBSD", 2006). librdkafka and
 //! OpenSSL allocate from it too. Huge pages would gain little speed and make an idle mount four times as large.
 //!
-//! jemalloc assumes the page size of the build machine, and fails to start with larger pages. To build for other ARM
-//! machines, set `JEMALLOC_SYS_WITH_LG_PAGE=16`.
+//! jemalloc fails to start with larger pages than it was built for. The bundled one allows 64 KiB on 64-bit Arm. A
+//! system library, which `packaging/install` prefers, has the limit that its distribution chose.
 
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
