@@ -73,6 +73,8 @@ pub struct Options<'a> {
     pub on_change: Option<&'a dyn Fn(Change<'_>)>,
     /// Upload only files of at least this age, and delete them.
     pub move_after: Option<Duration>,
+    /// Also move files that NFS clients of this machine can write.
+    pub allow_nfs_export: bool,
     pub totals: Option<&'a Totals>,
     pub bwlimit: flow::Rate,
     pub own_files: Option<&'a own_files::OwnFiles>,
