@@ -60,7 +60,13 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is over 90% full. Enlarge it or delete files."
+          summary: "A disk of {{ $labels.instance }} is over 90% full ({{ or $labels.disk \"data\" }}). Enlarge it or delete files."
+      - alert: KfsQuotaNearlyFull
+        expr: max without (instance) (kfs_server_user_quota_ratio) > 0.9
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.user }} has used over 90% of the quota. Ask for a clean-up, or raise it with kfs-server user quota."
       - alert: KfsHistoryExpiresEarly
         expr: increase(kfs_server_history_expired_early_total{reason="low_disk"}[1h]) > 0
         labels: { severity: warning }

@@ -2,6 +2,8 @@
 //!
 //! A [`Query`] is the payload of a `Renew` request and a [`Report`] is the payload of its reply. The state machine
 //! ignores both, because each server's disk differs. A server without this feature replies with an empty payload.
+//!
+//! Each renewal also names the client's version, so that a restarted server learns it again.
 
 use crate::chunk::ChunkName;
 use bytes::Bytes;
@@ -63,9 +65,7 @@ impl Query {
     }
 
     pub fn encode(&self) -> Bytes {
-        let mut out = Query::MAGIC.to_vec();
-        rmp_serde::encode::write_named(&mut out, self).expect("a query has an encoding");
-        out.into()
+        encode_renewal(Query::MAGIC, Some(self))
     }
 
     /// `None` for any other payload, and for a query with too many chunks.
@@ -73,6 +73,41 @@ impl Query {
         let query: Query = kfs_codec::msgpack::decode(payload.strip_prefix(Query::MAGIC)?).ok()?;
         (query.chunks.len() <= Query::MAX_CHUNKS).then_some(query)
     }
+}
+
+/// The start of a renewal's payload that has no query. Earlier servers ignore such a payload.
+const PLAIN_MAGIC: &[u8] = b"kfs-client";
+const MAX_VERSION_BYTES: usize = 32;
+
+/// The payload of a renewal without a query.
+#[doc(hidden)]
+pub fn plain_renewal() -> Bytes {
+    encode_renewal(PLAIN_MAGIC, None)
+}
+
+/// The version that a renewal's payload names. Clients before 0.1.4 name none.
+#[doc(hidden)]
+pub fn client_version(payload: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Renewal {
+        version: String,
+    }
+    let body = payload.strip_prefix(Query::MAGIC).or(payload.strip_prefix(PLAIN_MAGIC))?;
+    let Renewal { version } = kfs_codec::msgpack::decode(body).ok()?;
+    (version.len() <= MAX_VERSION_BYTES && version.bytes().all(|byte| byte.is_ascii_graphic())).then_some(version)
+}
+
+fn encode_renewal(magic: &[u8], query: Option<&Query>) -> Bytes {
+    #[derive(Serialize)]
+    struct Renewal<'a> {
+        #[serde(flatten)]
+        query: Option<&'a Query>,
+        version: &'a str,
+    }
+    let mut out = magic.to_vec();
+    let renewal = Renewal { query, version: env!("CARGO_PKG_VERSION") };
+    rmp_serde::encode::write_named(&mut out, &renewal).expect("a renewal has an encoding");
+    out.into()
 }
 
 impl Report {

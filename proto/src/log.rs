@@ -137,9 +137,16 @@ pub enum LogError {
 fn outage_summary(reason: &str) -> &'static str {
     if reason.starts_with(kafka::faults::SUBJECT) || reason.starts_with("broker ") {
         "Kafka is degraded"
-    } else if ["token_command ", "the IAM login ", "SASL authentication", "SSL handshake failed", "SSL alert"]
-        .iter()
-        .any(|sign| reason.contains(sign))
+    } else if [
+        "token_command ",
+        "the IAM login ",
+        "OAUTHBEARER token",
+        "SASL authentication",
+        "SSL handshake failed",
+        "SSL alert",
+    ]
+    .iter()
+    .any(|sign| reason.contains(sign))
         && !kafka::is_interruption(reason)
     {
         "cannot log in to Kafka"

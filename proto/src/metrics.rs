@@ -1,16 +1,17 @@
 //! Prometheus metrics of one process. Nothing is measured until an [`Endpoint`] serves them.
 //!
 //! Events go to static [`Counter`]s and [`Latency`]s. Current values come from a [`Source`] at each scrape.
-//! Label values are static text or enum variants, never users' text.
+//! Label values are static text, enum variants or validated user names, never users' own text.
 
 mod endpoint;
 
 pub use endpoint::{Endpoint, parse_address};
 
+use crate::message::UserName;
 use prometheus::core::Collector;
 use prometheus::{GaugeVec, HistogramOpts, HistogramTimer, HistogramVec, IntCounterVec, Opts, Registry, TextEncoder};
 use std::fmt::Debug;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 const BUCKET_SECONDS: [f64; 12] = [0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0];
@@ -125,6 +126,12 @@ impl Scrape {
         values.into_iter().for_each(|(label, value)| series.with_label_values(&[label]).set(value));
     }
 
+    #[doc(hidden)]
+    pub fn user_gauges(&self, name: &str, help: &str, values: Vec<(&UserName, f64)>) {
+        let series = register(&self.0, GaugeVec::new(Opts::new(name, help), &["user"]));
+        values.into_iter().for_each(|(user, value)| series.with_label_values(&[user.as_str()]).set(value));
+    }
+
     /// Reports a counter whose value the caller maintains.
     pub fn counter(&self, name: &str, help: &str, count: u64) {
         register(&self.0, prometheus::IntCounter::new(name, help)).inc_by(count);
@@ -132,10 +139,19 @@ impl Scrape {
 
     /// The space on the disk where the program keeps its data.
     pub fn disk(&self, path: &Path) {
-        let Ok(disk) = rustix::fs::statvfs(path) else { return };
-        let bytes = |blocks: u64| blocks as f64 * disk.f_frsize as f64;
-        self.gauge("kfs_disk_available_bytes", "Free space on the local disk.", bytes(disk.f_bavail));
-        self.gauge("kfs_disk_size_bytes", "Size of the local disk.", bytes(disk.f_blocks));
+        self.disks(&[("", path.to_owned())]);
+    }
+
+    /// The space on several disks, each with the value of its label `disk`.
+    #[doc(hidden)]
+    pub fn disks(&self, disks: &[(&'static str, PathBuf)]) {
+        let disks =
+            Vec::from_iter(disks.iter().filter_map(|(name, path)| Some((*name, rustix::fs::statvfs(path).ok()?))));
+        let bytes = |blocks: fn(&rustix::fs::StatVfs) -> u64| {
+            disks.iter().map(move |(name, disk)| (*name, blocks(disk) as f64 * disk.f_frsize as f64))
+        };
+        self.gauges("kfs_disk_available_bytes", "disk", "Free space on the local disk.", bytes(|disk| disk.f_bavail));
+        self.gauges("kfs_disk_size_bytes", "disk", "Size of the local disk.", bytes(|disk| disk.f_blocks));
     }
 }
 
@@ -148,6 +164,11 @@ fn register<T: Collector + Clone + 'static>(registry: &Registry, created: promet
 fn render(source: &dyn Source) -> String {
     let scrape = Scrape(Registry::new());
     source.collect(&scrape);
-    let families = Vec::from_iter(EVENTS.get().into_iter().chain([&scrape.0]).flat_map(Registry::gather));
+    let mut families = Vec::from_iter(EVENTS.get().into_iter().chain([&scrape.0]).flat_map(Registry::gather));
+    // Prometheus ignores an empty label, but a script that reads the page would not.
+    for metric in families.iter_mut().flat_map(|family| family.mut_metric()) {
+        let labels = metric.take_label().into_iter().filter(|label| !label.value().is_empty()).collect();
+        metric.set_label(labels);
+    }
     TextEncoder::new().encode_to_string(&families).expect(WELL_FORMED)
 }

@@ -10,6 +10,7 @@ mod fingerprints;
 mod history;
 mod namespaces;
 mod quota;
+mod reports;
 pub mod servers;
 mod shares;
 mod user_status;

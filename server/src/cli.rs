@@ -6,6 +6,7 @@
 mod accounts;
 mod backup;
 mod check;
+mod compact;
 #[doc(hidden)]
 pub mod devices;
 mod doctor;
@@ -18,23 +19,24 @@ mod quota;
 mod rekey;
 mod remove;
 mod restore_points;
+mod serve;
 mod servers;
 mod shares;
 mod topic_guard;
 mod topics;
+mod usage;
 mod user_status;
 
 use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
-use crate::disk::{Disk, UnverifiedFiles};
+use crate::disk::Disk;
 use crate::metrics::{CountMessages, ServerMetrics};
 use crate::s3::Location;
-use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
+use crate::{NewLog, Server, ServerConfig};
 use accounts::Accounts;
 use anyhow::{Context, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kfs_machine::MACHINE_VERSION;
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -43,7 +45,6 @@ use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
 use proto::{Epoch, ServerId, errln, outln, text};
-use sd_notify::NotifyState;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
@@ -51,7 +52,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::prelude::*;
 use zeroize::Zeroizing;
 
@@ -85,30 +85,8 @@ enum Command {
         #[command(flatten)]
         storage: backup::Storage,
     },
-    /// Serve until SIGTERM or Ctrl-C.
-    Run {
-        /// Do not raise the cluster above this state machine version. A raise cannot be undone; 1 keeps a downgrade to
-        /// kfs 0.1.0 possible and disables newer features.
-        #[arg(long, value_name = "N", default_value_t = MACHINE_VERSION)]
-        #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MACHINE_VERSION)))]
-        machine_version: u32,
-        /// Serve /metrics and /health over HTTP on PORT (loopback) or IP:PORT.
-        #[arg(long, value_name = "ADDRESS", value_parser = proto::metrics::parse_address)]
-        metrics: Option<SocketAddr>,
-        /// Verify all stored content within this period, such as 7d. The default is 30d on a disk; a bucket has no default.
-        #[arg(long, value_name = "DURATION", env = "KFS_SCRUB_PERIOD", value_parser = restore_points::interval)]
-        scrub_period: Option<std::time::Duration>,
-        /// Start although the metadata is damaged, to copy files out. Some may be wrong. Use it only without a standby
-        /// or backup, and copy the data directory first.
-        #[arg(long)]
-        salvage: bool,
-        #[command(flatten)]
-        policy: topics::Policy,
-        #[command(flatten)]
-        points: restore_points::ScheduleArgs,
-        #[command(flatten)]
-        cluster: Cluster,
-    },
+    /// Serve until SIGTERM or Ctrl-C. SIGHUP is ignored.
+    Run(serve::Args),
     /// Add, change, remove and list users, through a running server.
     #[command(subcommand)]
     User(User),
@@ -123,6 +101,8 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// List the connected users, with each session's device, version and traffic of the last five minutes.
+    Sessions(usage::ListArgs),
     /// Back up the running cluster to a directory, and verify the copy.
     Backup(backup::BackupArgs),
     /// Create a data directory from a backup or a restore point. Later changes and revocations are undone.
@@ -165,6 +145,8 @@ enum Command {
     },
     /// Verify a stopped server's data directory; exit with 1 if it is damaged.
     Check(check::Args),
+    /// Return the unused space in a stopped server's databases to the filesystem.
+    Compact(check::Directory),
     /// Show which topics are missing, create them, or print the commands that do.
     Topics(topics::Args),
     /// Check the keys, disk space, Kafka, ACLs, topic settings and servers. Exits with 1 on a problem.
@@ -273,11 +255,8 @@ enum User {
     ///
     /// Both also cover the shares that the user owns. Lowering the limit thins history at once.
     History(history::HistoryArgs),
-    /// List all users.
-    List {
-        #[command(flatten)]
-        cluster: Cluster,
-    },
+    /// List all users with their files, history, snapshots and quota, the largest first.
+    List(usage::ListArgs),
     /// Add users from a file of `name:password` lines. One invalid line rejects the whole file.
     Import {
         /// The list of users, or `-` for standard input.
@@ -356,7 +335,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
     unsafe { proto::config::ticket_cache::enable() };
     let cli = Cli::parse_from(args);
-    let level = if matches!(cli.command, Command::Run { .. }) { "info" } else { "warn" };
+    let level = if matches!(cli.command, Command::Run(_)) { "info" } else { "warn" };
     let filter = tracing_subscriber::EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| level.into());
     tracing_subscriber::fmt()
         .with_env_filter(filter)
@@ -387,9 +366,9 @@ fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => backup::restore(&args),
-        Command::Run { machine_version, metrics, scrub_period, salvage, policy, points, cluster } => {
-            serve(&cluster, policy, &points, machine_version, metrics, scrub_period, salvage)
-        }
+        Command::Run(args) => serve::run(args),
+        Command::Sessions(args) => usage::list_sessions(&args),
+        Command::Compact(args) => compact::run(&args),
         Command::Check(args) => check::run(&args),
         Command::Topics(args) => topics::run(args),
         Command::Doctor { json, cluster } => doctor::run(json, &cluster),
@@ -468,39 +447,6 @@ impl Cluster {
     }
 }
 
-fn serve(
-    cluster: &Cluster,
-    policy: topics::Policy,
-    points: &restore_points::ScheduleArgs,
-    machine_version: u32,
-    metrics: Option<SocketAddr>,
-    scrub_period: Option<std::time::Duration>,
-    salvage: bool,
-) -> anyhow::Result<()> {
-    let mut setting = cluster.setting()?;
-    if salvage {
-        tracing::warn!("--salvage does not verify the metadata; copy the files to a new cluster, and check them");
-        setting.disk.databases = Arc::new(UnverifiedFiles);
-        data::salvage::mark(&data::DataDir::open(&setting.data, setting.key_file.as_deref())?)?;
-    } else {
-        data::salvage::ensure_unmarked(&setting.data)?;
-    }
-    policy.apply(&mut setting.kafka);
-    backup::begin_epoch_if_restored(&setting, machine_version)?;
-    rekey::finish_if_interrupted(&setting)?;
-    let scheduler = points.scheduler(&setting)?.filter(|_| !salvage);
-    let address = metrics.or(setting.metrics_address);
-    setting.metrics = address.map(|address| ServerMetrics::serve(address, &setting.data)).transpose()?;
-    let server = start(&setting, NewLog::Refuse, machine_version)?;
-    if let Some((period, packs)) = scrub_period.zip(server.state_access().packs.upgrade()) {
-        packs.set_scrub_period(period);
-    }
-    if let Some(scheduler) = scheduler {
-        scheduler.start(server.state_access())?;
-    }
-    wait_for_end(server, &setting.kafka)
-}
-
 fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow::Result<Server> {
     // Read the data directory before connecting, so that local errors are reported at once.
     let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
@@ -528,60 +474,6 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
         metrics.attach(server.probe(), &log, kafka)?;
     }
     Ok(server)
-}
-
-fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let waiter = server.waiter();
-    let brokers = kafka.brokers.clone();
-    let (failed, failure) = tokio::sync::oneshot::channel();
-    std::thread::Builder::new().name("kfs-watch".into()).spawn(move || {
-        let error = watch(&waiter, &brokers);
-        // The receiver is gone if a signal has stopped the server.
-        let _ = failed.send(error);
-    })?;
-    let failure = runtime.block_on(async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        tokio::select! {
-            _ = terminate.recv() => Ok::<_, std::io::Error>(None),
-            _ = interrupt.recv() => Ok(None),
-            failure = failure => Ok(failure.ok()),
-        }
-    })?;
-    match failure {
-        Some(error) => {
-            // Stopping would only report the same failure again.
-            let _ = server.stop();
-            Err(error.into())
-        }
-        None => {
-            notify_systemd(NotifyState::Stopping);
-            tracing::info!("stopping: writing a final checkpoint");
-            server.stop()?;
-            tracing::info!("stopped");
-            Ok(())
-        }
-    }
-}
-
-/// Does nothing unless systemd started the server.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
-        tracing::warn!("cannot notify systemd: {error}; check NOTIFY_SOCKET");
-    }
-}
-
-/// Reports when the server is ready, then waits for the error that ends it.
-fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
-    match waiter.ready() {
-        Ok(()) => {
-            tracing::info!("ready: serving over {brokers}");
-            notify_systemd(NotifyState::Ready);
-            waiter.failed()
-        }
-        Err(error) => error,
-    }
 }
 
 fn users(user: User) -> anyhow::Result<()> {
@@ -648,37 +540,7 @@ fn users(user: User) -> anyhow::Result<()> {
         User::Devices { name, args, cluster } => devices::run(&name, &args, &cluster),
         User::Disable(args) => user_status::disable(&args),
         User::Enable(args) => user_status::enable(&args),
-        User::List { cluster } => {
-            let (users, usages, disabled) = connected(&cluster.setting()?, async |mut admin| {
-                let users = admin.user_list().await?;
-                let usages = admin.usages(&users).await?;
-                let disabled = admin.disabled(&users).await?;
-                Ok((users, usages, disabled))
-            })?;
-            outln!(
-                "{:<32} {:>7} {:>7} {:>9} {:>15} {:>15}  DEVICES",
-                "NAME",
-                "UID",
-                "GID",
-                "NAMESPACE",
-                "BYTES",
-                "QUOTA"
-            )?;
-            for user in users {
-                let note = if disabled.contains(&user.namespace) { " (user disabled)" } else { "" };
-                let devices = user.devices.join(", ") + note;
-                outln!(
-                    "{:<32} {:>7} {:>7} {:>9} {:>15} {:>15}  {devices}",
-                    user.name.as_str(),
-                    user.uid,
-                    user.gid,
-                    user.namespace.0,
-                    quota::format_bytes(usages.get(&user.namespace).map_or(0, |usage| usage.bytes), ""),
-                    quota::format_limit(user.quota.bytes),
-                )?;
-            }
-            Ok(())
-        }
+        User::List(args) => usage::list_users(&args),
         User::Quota { name, bytes, inodes, cluster } => quota::run(&name, bytes, inodes, &cluster.setting()?),
         User::History(args) => history::run(&args),
         User::Import { file, uid, gid, record, cluster } => {

@@ -12,7 +12,7 @@
 //! epoch          the log's epoch when a server last opened it, for administration commands
 //! lock           held by the running server, with its process id
 //! kfs-ballast    preallocated space that the server releases on a full disk
-//! state/         one database per partition
+//! state/         one database per partition; after a clean stop also its page hashes
 //! packs/         content, and the index of each chunk's location
 //! ```
 //! `server.toml` is written last: a directory without it was never initialised.
@@ -32,7 +32,7 @@ use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -194,6 +194,7 @@ fn is_content(entry: std::io::Result<std::fs::DirEntry>) -> bool {
 
 /// Writes the files of a new data directory, and removes them again on failure.
 fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<(), DataError> {
+    ensure_private(&path.join("cluster.key"))?;
     if let Some(location) = objects {
         create_bucket_prefix(location, identity.server)?;
     }
@@ -215,6 +216,21 @@ fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<
             let _ = std::fs::remove_dir(path.join(dir));
         }
     })
+}
+
+/// Fails if others could read a secret at this unused path. exFAT and SMB mounts give all files the same mode.
+fn ensure_private(file: &Path) -> Result<(), DataError> {
+    write_new(file, "")?;
+    let mode = file.metadata().map(|metadata| metadata.mode() & 0o777);
+    let mode = std::fs::remove_file(file).and(mode).map_err(|e| io("examine", file, &e))?;
+    if mode & 0o077 == 0 {
+        return Ok(());
+    }
+    let reason = format!(
+        "its filesystem gives files the mode {mode:o}, so other users could read the key. Mount it with umask=077 \
+         (exFAT) or file_mode=0600,dir_mode=0700 (SMB), or use another disk"
+    );
+    Err(DataError::Io { tried: "write", path: file.into(), reason })
 }
 
 /// Writes `server.toml`, which marks a new data directory as complete.
@@ -341,7 +357,10 @@ impl DataDir {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(|e| DataError::Io {
                 tried: "create",
                 path: dir.clone(),
-                reason: e.to_string(),
+                reason: match dir.read_link() {
+                    Ok(target) => format!("it is a link to {target:?}, which is missing; mount that disk"),
+                    Err(_) => e.to_string(),
+                },
             })?;
         }
         Ok(DataDir { path: path.into(), identity, _lock: lock })

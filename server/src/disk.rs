@@ -7,6 +7,7 @@
 #[cfg(test)]
 pub mod full;
 pub(crate) mod metadata;
+mod saved_hashes;
 pub(crate) mod verified;
 
 use object_store::ObjectStore;
@@ -14,7 +15,7 @@ use proto::message::DiskSpace;
 use redb::{Database, DatabaseError};
 use std::fmt;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Opens databases by the path that their file has, or would have.
@@ -50,6 +51,11 @@ pub trait Databases: Send + Sync {
         None
     }
 
+    /// The file and the reason, if a verification in the background has found damage.
+    fn damage(&self) -> Option<(PathBuf, String)> {
+        None
+    }
+
     /// Deletes a database if it exists. It must be closed.
     fn remove(&self, path: &Path) -> io::Result<()> {
         match std::fs::remove_file(path) {
@@ -76,6 +82,26 @@ impl Space {
         Space { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
+    /// The space that decides whether the disk is low or full. Only some reusable space counts, because other
+    /// databases and pack files cannot have it before a compaction.
+    pub(crate) fn given(self, outlook: Outlook) -> Space {
+        let free_bytes = self.free_bytes.saturating_add(outlook.reusable_bytes.min(self.max_reusable_bytes()));
+        Space { free_bytes, ..self }.without(outlook.deletion_bytes)
+    }
+
+    /// Whether the disk is low, although its databases have more reusable space than counts as free.
+    pub(crate) fn needs_compaction(self, outlook: Outlook) -> bool {
+        !self.given(outlook).level().is_enough() && outlook.reusable_bytes > self.max_reusable_bytes()
+    }
+
+    fn max_reusable_bytes(self) -> u64 {
+        reserve_bytes(self.total_bytes) / 4
+    }
+
+    pub(crate) fn usable_bytes(self) -> u64 {
+        self.free_bytes.saturating_sub(reserve_bytes(self.total_bytes))
+    }
+
     /// The bytes that can be added before the disk counts as low on space.
     pub(crate) fn spare_bytes(self) -> u64 {
         self.free_bytes.saturating_sub(2 * reserve_bytes(self.total_bytes))
@@ -86,6 +112,15 @@ impl Space {
     pub(crate) fn fits_uploads(self) -> bool {
         self.free_bytes >= reserve_bytes(self.total_bytes) / 2
     }
+}
+
+/// What the metadata databases can give back to their disk, and what they may still need of it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Outlook {
+    /// Space inside the databases that deleted rows have left.
+    pub reusable_bytes: u64,
+    /// The history that deleting every file would add.
+    pub deletion_bytes: u64,
 }
 
 /// Disk space reserved for the server's buffered data, and for writes that mounts have acknowledged but not yet sent.
@@ -116,11 +151,11 @@ impl Databases for Files {
     }
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
-        verified::open(path, cache_bytes)
+        verified::open(path, cache_bytes, None)
     }
 
     fn usable_bytes(&self, dir: &Path) -> Option<u64> {
-        self.space(dir).map(|space| space.free_bytes.saturating_sub(reserve_bytes(space.total_bytes)))
+        self.space(dir).map(Space::usable_bytes)
     }
 
     fn space(&self, dir: &Path) -> Option<Space> {
@@ -131,16 +166,34 @@ impl Databases for Files {
     }
 }
 
-/// Like [`Files`], but accepts damaged databases, for `run --salvage`.
-pub(crate) struct UnverifiedFiles;
+/// Like [`Files`], for `kfs-server run`. After a clean stop, databases are verified in the background.
+#[derive(Default)]
+pub(crate) struct ServerFiles {
+    /// Accept damaged databases, for `--salvage`.
+    is_unverified: bool,
+    background: Arc<verified::Background>,
+}
 
-impl Databases for UnverifiedFiles {
+impl ServerFiles {
+    pub fn new(is_unverified: bool) -> ServerFiles {
+        ServerFiles { is_unverified, ..ServerFiles::default() }
+    }
+}
+
+impl Databases for ServerFiles {
     fn exists(&self, path: &Path) -> bool {
         Files.exists(path)
     }
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
-        Database::builder().set_cache_size(cache_bytes).create(path)
+        match self.is_unverified {
+            true => Database::builder().set_cache_size(cache_bytes).create(path),
+            false => verified::open(path, cache_bytes, Some(&self.background)),
+        }
+    }
+
+    fn damage(&self) -> Option<(PathBuf, String)> {
+        self.background.damage.get().cloned()
     }
 
     fn usable_bytes(&self, dir: &Path) -> Option<u64> {
@@ -255,6 +308,21 @@ mod tests {
         assert_eq!(levels(1000 * GB, [24 * GB, 49 * GB, 51 * GB]), all);
         assert_eq!(levels(4 * GB, [GB / 5, GB / 3, GB]), all);
         assert_eq!(levels(GB / 8, [GB / 65, GB / 33, GB / 31]), all);
+    }
+
+    #[test]
+    fn reusable_space_counts_as_free_until_a_compaction_pays() {
+        const MB: u64 = 1 << 20;
+        // The reserve is 100 MiB.
+        let judge = |free: u64, reusable: u64, deletions: u64| {
+            let space = Space { free_bytes: free * MB, total_bytes: 800 * MB };
+            let outlook = Outlook { reusable_bytes: reusable * MB, deletion_bytes: deletions * MB };
+            (space.given(outlook).level(), space.needs_compaction(outlook))
+        };
+        assert_eq!(judge(90, 20, 0), (DiskSpace::Short, false));
+        assert_eq!(judge(70, 300, 0), (DiskSpace::Full, true));
+        assert_eq!(judge(250, 0, 160), (DiskSpace::Full, false));
+        assert_eq!(judge(250, 300, 0), (DiskSpace::Enough, false));
     }
 
     #[test]

@@ -27,6 +27,7 @@ use crate::routing::Router;
 use crate::run::{Query, QuerySender, Sessions};
 use crate::stale::StaleFilter;
 use crate::state_copy::repair;
+use crate::traffic::{Flow, Traffic};
 use admission::Admission;
 use budget::{Budget, Permit};
 use bytes::Bytes;
@@ -147,6 +148,7 @@ struct ChunkServer {
     sends: Arc<Budget>,
     ends: EndOffsets,
     excerpts: Excerpts,
+    traffic: Arc<Traffic>,
 }
 
 /// Download requests that a standby keeps, to serve them after a failover.
@@ -191,9 +193,20 @@ pub(crate) async fn serve(downloads: Downloads) {
     let admission = Arc::new(Admission::default());
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
     let sends = Budget::new(SEND_BYTES, tuning.max_sends);
-    let (ends, excerpts) = (EndOffsets::default(), Excerpts::new());
-    let serving =
-        Arc::new(ChunkServer { log, packs, queries, health, maintenance, epoch, reads, sends, ends, excerpts });
+    let (ends, excerpts, traffic) = (EndOffsets::default(), Excerpts::new(), sessions.traffic.clone());
+    let serving = Arc::new(ChunkServer {
+        log,
+        packs,
+        queries,
+        health,
+        maintenance,
+        epoch,
+        reads,
+        sends,
+        ends,
+        excerpts,
+        traffic,
+    });
     let forwarder = Arc::new(Forwarder {
         server,
         key: serving.maintenance.cluster.server_key(epoch),
@@ -391,6 +404,7 @@ impl ChunkServer {
         let _sending = self.sends.take(reader.peer.session, payload.len()).await;
         drop(read);
         let Peer { session, namespace, key, bulk_partition, .. } = &reader.peer;
+        self.traffic.add(*session, Flow::Down, payload.len(), Instant::now());
         let head = Head {
             kind: Kind::Served,
             namespace: *namespace,

@@ -7,6 +7,7 @@
 use crate::error::ServerError;
 use crate::packs::{IngestPosition, Packs, VerifiedChunk};
 use crate::run::last_record;
+use crate::traffic::{Flow, Traffic};
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
@@ -14,6 +15,7 @@ use proto::log::{Consumer, Layout, Log, LogError, Record, Start, Topic};
 use proto::{Epoch, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -30,12 +32,17 @@ pub(crate) struct Uploads {
     earlier: BTreeMap<u32, (Epoch, u64)>,
     /// Ingest waits instead of using up the disk's reserve.
     keeps_reserve: bool,
+    traffic: Arc<Traffic>,
 }
 
 impl Uploads {
     /// Waits for space instead of using up the disk's reserve. A backup needs no reserve.
     pub fn keeping_reserve(self) -> Uploads {
         Uploads { keeps_reserve: true, ..self }
+    }
+
+    pub fn counted_in(self, traffic: Arc<Traffic>) -> Uploads {
+        Uploads { traffic, ..self }
     }
 }
 
@@ -146,12 +153,12 @@ pub(crate) fn start(
         };
         starts.push((Topic::Chunks, partition, Start::At(next)));
     }
-    Ok(Uploads { consumer: log.read_from(&starts)?, earlier, keeps_reserve: false })
+    Ok(Uploads { consumer: log.read_from(&starts)?, earlier, keeps_reserve: false, traffic: Arc::default() })
 }
 
 /// Ingests until `stop` completes. It blocks on the pack writer, so it needs its own thread.
 pub(crate) async fn run(
-    Uploads { mut consumer, mut earlier, keeps_reserve }: Uploads,
+    Uploads { mut consumer, mut earlier, keeps_reserve, traffic }: Uploads,
     packs: &Packs,
     cluster: &ClusterKey,
     epoch: Epoch,
@@ -184,8 +191,9 @@ pub(crate) async fn run(
                     }
                 };
                 let chunk = verified(&record, cluster, since..=epoch);
-                if let Err(reason) = &chunk {
-                    skipped.log(&record, reason);
+                match &chunk {
+                    Ok(chunk) => traffic.add(chunk.name.session, Flow::Up, record.value.len(), Instant::now()),
+                    Err(reason) => skipped.log(&record, reason),
                 }
                 let reached = IngestPosition { epoch: reached, next_offset: next, last: Some(fingerprint(&record)) };
                 packs.ingest_verified(record.partition, reached, chunk.ok())?;

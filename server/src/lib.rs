@@ -54,6 +54,7 @@ pub mod state_copy;
 pub mod store;
 #[doc(hidden)]
 pub mod trace;
+mod traffic;
 
 pub use error::ServerError;
 #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! The server's Prometheus metrics and its health page.
 
 mod backlog;
+mod storage;
 mod trimming;
 
 use crate::run::{Probe, Progress};
@@ -27,6 +28,8 @@ pub static EARLY_EXPIRY: Counter = Counter::new(
 );
 pub static FORWARDED: Counter =
     Counter::new("kfs_server_forwarded_chunks_total", "result", "Downloads that were forwarded to standbys.");
+pub static TRAFFIC: Counter =
+    Counter::new("kfs_server_traffic_bytes_total", "direction", "Bytes that clients sent up or got down.");
 static MESSAGES: Counter = Counter::new("kfs_server_log_messages_total", "level", "Logged warnings and errors.");
 
 const STALLED: &str = "stalled: the server does not apply requests; check its disk and its log";
@@ -41,6 +44,8 @@ impl ServerMetrics {
     pub fn serve(address: SocketAddr, data: &Path) -> io::Result<Arc<ServerMetrics>> {
         let metrics = Arc::new(ServerMetrics { data: data.to_owned(), server: OnceLock::new() });
         Endpoint::bind(address)?.serve(metrics.clone())?;
+        TRAFFIC.add("up", 0);
+        TRAFFIC.add("down", 0);
         MESSAGES.add("error", 0);
         MESSAGES.add("warning", 0);
         EARLY_EXPIRY.add(expiry_label(ExpiryReason::Limit), 0);
@@ -87,12 +92,15 @@ impl Source for ServerMetrics {
             let help = "Age of the oldest change that waits for a checkpoint.";
             scrape.gauge("kfs_server_checkpoint_age_seconds", help, progress.unsaved_for.as_secs_f64());
             scrape.gauge("kfs_server_sessions", "Open client sessions.", progress.sessions as f64);
+            if let Some(stored) = self.server.get().and_then(|(probe, _)| probe.storage()) {
+                storage::collect(&stored, scrape);
+            }
         }
         if let Some((_, backlog)) = self.server.get() {
             backlog.collect(scrape);
         }
         scrape.kafka_faults();
-        scrape.disk(&self.data);
+        scrape.disks(&storage::disks(&self.data));
         crate::backup::age::collect(&self.data, scrape);
     }
 

@@ -32,7 +32,7 @@ mod uploads;
 mod writer;
 
 pub use buffers::IngestPosition;
-pub(crate) use check::check_with_bucket;
+pub(crate) use check::{LeftoverPack, check_with_bucket, leftovers};
 pub use check::{PacksReport, check};
 pub use index::CheckpointBoundary;
 pub(crate) use index::FILE as INDEX_FILE;
@@ -40,7 +40,7 @@ pub(crate) use scrubber::Scrubber;
 pub(crate) use state_copy::SpareUploads;
 pub use state_copy::{NeededChunks, reuse};
 
-use crate::disk::{Disk, Wait};
+use crate::disk::{Disk, Outlook, Wait};
 use crate::s3::Bucket;
 use buffers::{Buffers, IndexTask};
 use bytes::Bytes;
@@ -139,6 +139,7 @@ struct Shared {
     disk: Disk,
     /// How full the disk was at the last measurement.
     space_level: Mutex<DiskSpace>,
+    outlook: Mutex<Outlook>,
     /// Sparse packs that a damaged chunk kept from being rewritten, with their used bytes at that time.
     stuck: Mutex<BTreeMap<u64, u64>>,
     hot: HotCache,
@@ -195,6 +196,7 @@ impl Packs {
             dir: dir.to_path_buf(),
             disk: disk.clone(),
             space_level: Mutex::default(),
+            outlook: Mutex::default(),
             stuck: Mutex::default(),
             hot: HotCache::new(),
             in_flight: InFlightIo::default(),

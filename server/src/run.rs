@@ -23,6 +23,7 @@ pub mod tasks;
 pub mod testing;
 
 pub(crate) use apply::progress::{Offsets, Probe, Progress};
+pub(crate) use apply::reports::{Report, SessionReport, Storage};
 pub(crate) use queries::{LoginState, Query, QuerySender, UserHome};
 
 use crate::data::DataDir;
@@ -41,6 +42,7 @@ use crate::routing::Router;
 use crate::s3::Bucket;
 use crate::state_copy::send;
 use crate::store::WrittenCheckpoint;
+use crate::traffic::Traffic;
 use apply::{Apply, Failover, Opening};
 use checkpoints::CheckpointWriter;
 use kfs_machine::MACHINE_VERSION;
@@ -572,7 +574,8 @@ impl Services {
             // An error means that the server is gone.
             let _ = halted.wait_for(|halt| *halt == Halt::Now).await;
         };
-        ingest::run(chunks.keeping_reserve(), &self.packs, &self.cluster, epoch, stop).await
+        let chunks = chunks.keeping_reserve().counted_in(self.sessions.traffic.clone());
+        ingest::run(chunks, &self.packs, &self.cluster, epoch, stop).await
     }
 }
 
@@ -603,6 +606,7 @@ pub(crate) enum Control {
 #[derive(Default)]
 pub(crate) struct Sessions {
     live: RwLock<BTreeMap<(u32, SessionId), Peer>>,
+    pub traffic: Arc<Traffic>,
 }
 
 impl Sessions {
@@ -619,10 +623,12 @@ impl Sessions {
     }
 
     fn opened(&self, partition: u32, peer: Peer) {
+        self.traffic.open(peer.session);
         self.live.write().expect("nobody panics while holding it").insert((partition, peer.session), peer);
     }
 
     fn ended(&self, partition: u32, session: SessionId) {
+        self.traffic.end(session);
         self.live.write().expect("nobody panics while holding it").remove(&(partition, session));
     }
 }

@@ -8,6 +8,7 @@
 //! * [`Kv`] cannot return errors, so the store keeps the first one. The apply loop calls [`PartitionStore::check`]
 //!   after each record, and stops the server on an error.
 
+mod compaction;
 mod overlay;
 pub mod state_copy;
 
@@ -91,6 +92,8 @@ pub struct PartitionStore {
     gaps: Gaps,
     /// The number of puts and deletes since the store was opened.
     changes: u64,
+    /// As of the last checkpoint.
+    reusable_bytes: u64,
     failed: Option<StoreError>,
 }
 
@@ -99,12 +102,14 @@ pub struct FrozenRows {
     file: DatabaseFile,
     database: Option<Arc<Database>>,
     rows: Arc<Overlay>,
+    reusable_bytes: u64,
 }
 
 /// A checkpoint that is on disk.
 pub struct WrittenCheckpoint {
     database: Arc<Database>,
     base: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    reusable_bytes: u64,
 }
 
 impl PartitionStore {
@@ -127,6 +132,7 @@ impl PartitionStore {
             changed: Overlay::default(),
             gaps: Gaps::default(),
             changes: 0,
+            reusable_bytes: 0,
             failed: None,
         };
         if !disk.databases.exists(&store.file.path) {
@@ -139,6 +145,8 @@ impl PartitionStore {
             return Ok((store, None));
         };
         store.base = Some(store.file.read_rows(&database)?);
+        store.reusable_bytes =
+            compaction::read_reusable(&database).map_err(|e| store.file.database_error("read", &e))?;
         store.database = Some(database);
         Ok((store, Some(checkpoint)))
     }
@@ -163,7 +171,12 @@ impl PartitionStore {
         assert!(self.frozen.is_none(), "a checkpoint begins only when the one before it is thawed");
         let rows = Arc::new(std::mem::take(&mut self.changed));
         self.frozen = Some(rows.clone());
-        FrozenRows { file: self.file.clone(), database: self.database.clone(), rows }
+        FrozenRows {
+            file: self.file.clone(),
+            database: self.database.clone(),
+            rows,
+            reusable_bytes: self.reusable_bytes,
+        }
     }
 
     /// Switches reads to the written checkpoint, and frees the frozen rows.
@@ -172,6 +185,7 @@ impl PartitionStore {
             self.base = Some(written.base);
         }
         self.database = Some(written.database);
+        self.reusable_bytes = written.reusable_bytes;
         let rows = self.frozen.take();
         if !self.file.disk.is_inline() && rows.as_ref().is_some_and(|rows| rows.bytes() >= BACKGROUND_DROP_BYTES) {
             // If the thread cannot start, the rows are dropped here.
@@ -258,22 +272,29 @@ impl FrozenRows {
         let stored = StoredCheckpoint { format: FORMAT, cluster: self.file.cluster.to_vec(), checkpoint };
         let stored = rmp_serde::to_vec(&stored).map_err(|e| self.file.error("encode the checkpoint of", &e))?;
 
-        let commit = || -> Result<(), redb::Error> {
+        let commit = || -> Result<u64, redb::Error> {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            // This saves redb from rebuilding its allocator state after a crash.
-            write.set_quick_repair(true);
+            // Otherwise redb would take damage to this commit for a crash, and silently use the previous one.
+            write.set_two_phase_commit(true);
+            let (mut added, mut removed) = (0, 0);
             {
                 let mut rows = write.open_table(ROWS)?;
                 let left_out = if planted(Bug::CheckpointLosesRow) { self.rows.iter().count() / 2 } else { usize::MAX };
                 for (number, (key, value)) in self.rows.iter().enumerate() {
-                    match value {
-                        _ if number == left_out => {}
-                        None if planted(Bug::CheckpointKeepsDeleted) => {}
-                        Some(value) => drop(rows.insert(key, value)?),
-                        None => drop(rows.remove(key)?),
-                    }
+                    let old = match value {
+                        _ if number == left_out => continue,
+                        None if planted(Bug::CheckpointKeepsDeleted) => continue,
+                        Some(value) => rows.insert(key, value)?,
+                        None => rows.remove(key)?,
+                    };
+                    added += value.map_or(0, |value| key.len() + value.len()) as u64;
+                    removed += old.map_or(0, |old| key.len() + old.value().len()) as u64;
                 }
+            }
+            let reusable_bytes = (self.reusable_bytes + removed).saturating_sub(added);
+            if reusable_bytes != self.reusable_bytes {
+                compaction::write_reusable(&write, reusable_bytes)?;
             }
             if planted(Bug::CheckpointInTwoSteps) {
                 write.commit()?;
@@ -281,11 +302,11 @@ impl FrozenRows {
             }
             write.open_table(META)?.insert(CHECKPOINT, stored.as_slice())?;
             write.commit()?;
-            Ok(())
+            Ok(reusable_bytes)
         };
-        commit().map_err(|e| self.file.database_error("write a checkpoint to", &e))?;
+        let reusable_bytes = commit().map_err(|e| self.file.database_error("write a checkpoint to", &e))?;
         let base = self.file.read_rows(&database)?;
-        Ok(WrittenCheckpoint { database, base })
+        Ok(WrittenCheckpoint { database, base, reusable_bytes })
     }
 }
 

@@ -4,6 +4,7 @@
 //! Tests that stop no server or broker share one cluster per process, each with its own users.
 
 mod accounts;
+mod administration;
 mod atime;
 mod backup;
 mod bad_links;

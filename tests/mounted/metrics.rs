@@ -13,6 +13,7 @@ use std::process::Command;
 const USER: &str = "private-user";
 const FILE: &str = "private-file";
 const RULES: &str = include_str!("../../packaging/kfs-alerts.yml");
+const DASHBOARD: &str = include_str!("../../packaging/kfs-dashboard.json");
 
 /// A loopback HTTP port.
 #[derive(Clone, Copy)]
@@ -85,7 +86,7 @@ fn listening_sockets(pid: u32) -> usize {
 }
 
 #[test]
-fn metrics_follow_the_work_and_contain_no_names() {
+fn metrics_follow_the_work_and_contain_no_file_names() {
     crate::in_own_process(|| {
         let mut site = Site::start();
         let [server, mount, sync] = site.ports;
@@ -100,6 +101,12 @@ fn metrics_follow_the_work_and_contain_no_names() {
             (server, r#"kfs_server_work_seconds_count{kind="download"}"#),
             (server, "kfs_server_sessions"),
             (server, "kfs_disk_available_bytes"),
+            (server, "kfs_server_files"),
+            (server, r#"kfs_server_stored_bytes{kind="files"}"#),
+            (server, r#"kfs_server_user_stored_bytes{user="private-user"}"#),
+            (server, r#"kfs_server_user_quota_ratio{user="private-user"}"#),
+            (server, r#"kfs_server_traffic_bytes_total{direction="up"}"#),
+            (server, r#"kfs_server_traffic_bytes_total{direction="down"}"#),
             (mount, r#"kfs_mount_call_seconds_count{op="read"}"#),
             (mount, r#"kfs_mount_errors_total{errno="other"}"#),
             (mount, r#"kfs_mount_cache_reads_total{result="hit"}"#),
@@ -109,7 +116,8 @@ fn metrics_follow_the_work_and_contain_no_names() {
         ] {
             port.wait_for(series, |value| value > 0.0);
         }
-        assert!(!site.pages().concat().contains("private"));
+        let [of_server, of_clients @ ..] = site.pages();
+        assert!(!of_server.contains(FILE) && !of_clients.concat().contains("private"));
         assert_eq!(server.get(&"/long".repeat(20_000)).filter(|(status, _)| *status < 400), None);
         assert_eq!(server.get("/health"), Some((200, "active\n".to_owned())));
         assert_eq!(mount.get("/health").unwrap().0, 404);
@@ -152,7 +160,7 @@ fn the_health_page_reports_a_kafka_outage() {
 
 #[test]
 #[ignore = "needs Apache Kafka and Prometheus"]
-fn prometheus_scrapes_a_server_and_alerts_when_it_stops() {
+fn prometheus_scrapes_a_server_for_the_dashboard_and_alerts() {
     let mut site = Site::start();
     let (dir, server) = (site.cluster.dir().to_owned(), site.ports[0]);
     server.wait_for(r#"kfs_server_retention_left_seconds{topic="chunks"}"#, |left| (left / 86_400.0).round() == 180.0);
@@ -167,7 +175,8 @@ fn prometheus_scrapes_a_server_and_alerts_when_it_stops() {
         assert!(is_known, "the rules use the unknown metric {name}");
     }
     fs::write(dir.join("rules.yml"), RULES).unwrap();
-    sh(&dir, "promtool check rules rules.yml; sed -i 's/for: 1m/for: 2s/' rules.yml", &[]).unwrap();
+    sh(&dir, "promtool check rules rules.yml; sed -i 's/for: 1m/for: 2s/; s/for: 15m/for: 2s/' rules.yml", &[])
+        .unwrap();
 
     let config = serde_json::json!({
         "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
@@ -180,8 +189,16 @@ fn prometheus_scrapes_a_server_and_alerts_when_it_stops() {
     command.arg(format!("--web.listen-address=127.0.0.1:{}", api.0));
     let _prometheus = Process::start("prometheus", &mut command, &dir.join("prometheus.log")).unwrap();
     api.wait_for_page("/api/v1/query?query=kfs_server_active", "sample", |_, body| body.contains(r#""1"]"#));
+    let dashboard: serde_json::Value = serde_json::from_str(DASHBOARD).unwrap();
+    let targets = dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap());
+    for query in targets.map(|target| target["expr"].as_str().unwrap().replace("$__rate_interval", "1m")) {
+        let encoded = String::from_iter(query.bytes().map(|byte| format!("%{byte:02x}")));
+        api.wait_for_page(&format!("/api/v1/query?query={encoded}"), &query, |_, body| body.contains(r#""value":["#));
+    }
     let firing = "/api/v1/query?query=ALERTS%7Balertstate=%22firing%22%7D";
     api.wait_for_page(firing, "empty result", |_, body| body.contains(r#""result":[]"#));
+    site.cluster.server_command(&["user", "quota", USER, "--bytes", "2100K"]).finish().unwrap();
+    api.wait_for_page(firing, "alert", |_, body| body.contains("KfsQuotaNearlyFull") && body.contains(USER));
     site.cluster.stop_server().unwrap();
     api.wait_for_page(firing, "alert", |_, body| body.contains("KfsServerDown"));
 }

@@ -139,5 +139,8 @@ fn invalid_quota_arguments_are_refused() {
     let line = cluster.server_command(&["user", "quota", "quota-nobody", "--bytes", "1M"]).refused(1).unwrap();
     assert!(line.contains("quota-nobody") && line.contains("no such user"), "{line}");
     let list = cluster.server_command(&["user", "list"]).finish().unwrap().text();
-    assert!(list.lines().any(|line| line.starts_with("quota-bad ") && line.trim_end().ends_with(" -")), "{list}");
+    assert!(
+        list.lines().any(|line| line.starts_with("quota-bad ") && line.split_whitespace().nth(5) == Some("-")),
+        "{list}"
+    );
 }

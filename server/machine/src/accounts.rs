@@ -33,7 +33,7 @@ pub use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
 pub(super) use users::{LoginFailures, begin_epoch, confirm_delivery, deliveries, user_ended};
 pub use users::{UsersRow, home_keys};
 
-use super::notice::{Caller, ShareRequest, StatusRequest};
+use super::notice::{Caller, ReportRequest, ShareRequest, StatusRequest};
 use super::rows::PolicyChange;
 use proto::chunk::ChunkName;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, UserName};
@@ -84,8 +84,13 @@ pub enum AccountRecord {
     AdminShares { replies_partition: u32, request: ShareRequest },
     /// The share's partition, from machine version 3: changes a share or its owner's mirrored quota.
     Share(Box<ShareRecord>),
-    /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
-    Conditions { replies_partition: u32 },
+    /// Partition 0, from machine version 4: an administrator asks for the servers' conditions, or for a report.
+    /// Neither changes the state. A server before 0.1.4 ignores `report`, and replies with the conditions.
+    Conditions {
+        replies_partition: u32,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        report: Option<ReportRequest>,
+    },
     /// The session's partition, from machine version 4: frees these chunks, because its user has too many unused
     /// uploads.
     DiscardUploads { session: SessionId, chunks: Vec<ChunkName> },

@@ -1,8 +1,8 @@
 //! Checks the invariants of a partition's state: links, counts, extents, chunk references, history and sessions. Tests,
 //! the simulator and `kfs-server check` use it.
 //!
-//! Rows are read once, in key order, one namespace at a time. Memory grows with the inodes and chunks of the largest
-//! namespace. An unreadable row is reported as a violation and causes no panic.
+//! Rows are read in key order, one namespace at a time. Memory grows with the inodes, chunks and history rows of the
+//! largest namespace, so long keys are kept as fingerprints. An unreadable row is reported as a violation and causes no panic.
 
 pub mod files;
 mod history;
@@ -75,6 +75,25 @@ impl Violations {
     }
 }
 
+const PAGE_ROWS: usize = 1024;
+
+/// Stands for a chunk name or a row key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Fingerprint([u8; 16]);
+
+/// The number of extents that reference each chunk.
+type References = BTreeMap<Fingerprint, u64>;
+
+impl Fingerprint {
+    fn of(key: &[u8]) -> Fingerprint {
+        Fingerprint(*blake3::hash(key).as_bytes().first_chunk().expect("a hash is longer"))
+    }
+
+    fn of_chunk(name: &ChunkName) -> Fingerprint {
+        Fingerprint::of(&name.to_bytes())
+    }
+}
+
 /// The state of a running check.
 struct Check<'a> {
     machine: &'a Machine,
@@ -100,9 +119,9 @@ pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(Namespac
     for namespace in check.namespaces() {
         check.report.namespaces += 1;
         let references = check.namespace(namespace);
-        check.references(namespace, &references, &mut owners, packed);
+        check.references(namespace, references, &mut owners, packed);
     }
-    check.content();
+    check.content(&owners);
     check.report
 }
 
@@ -194,61 +213,78 @@ impl Check<'_> {
     fn references(
         &mut self,
         namespace: NamespaceId,
-        references: &BTreeMap<ChunkName, u64>,
+        mut references: References,
         owners: &mut BTreeMap<SessionId, NamespaceId>,
         packed: &mut dyn FnMut(NamespaceId, &ChunkName),
     ) {
         let prefix = [&[table::CHUNK][..], &namespace.0.to_be_bytes()].concat();
-        let mut counted: BTreeMap<ChunkName, u64> = BTreeMap::new();
-        self.rows::<u64>(&prefix, |violations, key, count| match counted_chunk(key) {
-            Some(name) => drop(counted.insert(name, count)),
-            None => violations.add(|| format!("a reference count has an invalid chunk name: {}", hex(key))),
-        });
-        for (name, count) in &counted {
-            let found = references.get(name).copied().unwrap_or(0);
-            self.report.violations.check(found == *count, || {
+        self.rows_with_lookups::<u64>(&prefix, |check, key, count| {
+            let violations = &mut check.report.violations;
+            let Some(name) = counted_chunk(key) else {
+                return violations.add(|| format!("a reference count has an invalid chunk name: {}", hex(key)));
+            };
+            let found = references.remove(&Fingerprint::of_chunk(&name)).unwrap_or(0);
+            violations.check(found == count, || {
                 format!("the chunk {name} counts {count} references in namespace {}, there are {found}", namespace.0)
             });
-        }
-        for (name, count) in references {
-            self.report.chunks += 1;
-            self.report.violations.check(counted.contains_key(name), || {
-                format!("the chunk {name} has {count} references in namespace {} and no count", namespace.0)
-            });
+            if found == 0 {
+                return;
+            }
+            check.report.chunks += 1;
             let owner = *owners.entry(name.session).or_insert(namespace);
-            self.report.violations.check(owner == namespace, || {
+            violations.check(owner == namespace, || {
                 format!("session {} has chunks in the namespaces {} and {}", name.session, owner.0, namespace.0)
             });
             let bytes = name.to_bytes();
-            if self.kv.get(&[&[table::CONTENT][..], &bytes].concat()).is_none() {
-                packed(namespace, name);
+            if check.kv.get(&[&[table::CONTENT][..], &bytes].concat()).is_none() {
+                packed(namespace, &name);
             }
-            let freed = [&[table::FREED][..], &name.session.0, &bytes].concat();
-            let is_freed = self.kv.get(&freed).is_some();
-            self.report.violations.check(!is_freed, || format!("the chunk {name} is referred to, and marked as freed"));
+            let is_freed = check.kv.get(&[&[table::FREED][..], &name.session.0, &bytes].concat()).is_some();
+            violations.check(!is_freed, || format!("the chunk {name} is referred to, and marked as freed"));
+        });
+        for count in references.into_values() {
+            self.report.chunks += 1;
+            self.report
+                .violations
+                .add(|| format!("a chunk has {count} references in namespace {} and no count", namespace.0));
         }
     }
 
     /// Checks that each chunk stored in a row matches its hash and is referenced.
-    fn content(&mut self) {
-        let mut names = Vec::new();
-        let violations = &mut self.report.violations;
-        self.kv.scan(&[table::CONTENT], &prefix_end(&[table::CONTENT]), &mut |key, content| {
-            match name_in(&key[1..]) {
-                Some(name) if name.topic == Topic::Requests => {
-                    let whole = *blake3::hash(content).as_bytes() == name.hash;
-                    violations.check(whole, || format!("the content {name} does not match its hash"));
-                    names.push(name);
-                }
-                _ => violations.add(|| format!("inline content has an invalid name: {}", hex(key))),
-            }
-            true
+    fn content(&mut self, owners: &BTreeMap<SessionId, NamespaceId>) {
+        self.paged(&[table::CONTENT], |check, key, content| {
+            let violations = &mut check.report.violations;
+            let Some(name) = name_in(&key[1..]).filter(|name| name.topic == Topic::Requests) else {
+                return violations.add(|| format!("inline content has an invalid name: {}", hex(key)));
+            };
+            let whole = *blake3::hash(content).as_bytes() == name.hash;
+            violations.check(whole, || format!("the content {name} does not match its hash"));
+            let referred = owners.get(&name.session).is_some_and(|owner| is_referenced(check.kv, *owner, &name));
+            violations.check(referred, || format!("nothing refers to the content {name}"));
         });
-        let namespaces = self.namespaces();
-        for name in names {
-            let referred = namespaces.iter().any(|namespace| is_referenced(self.kv, *namespace, &name));
-            self.report.violations.check(referred, || format!("nothing refers to the content {name}"));
+    }
+
+    /// Visits all rows under a prefix. They are read in pages, so that `visit` can look up other rows.
+    fn paged(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Self, &[u8], &[u8])) {
+        let mut from = prefix.to_vec();
+        loop {
+            let mut page = Vec::new();
+            self.kv.scan(&from, &prefix_end(prefix), &mut |key, value| {
+                page.push((key.to_vec(), value.to_vec()));
+                page.len() < PAGE_ROWS
+            });
+            page.iter().for_each(|(key, value)| visit(self, key, value));
+            let Some((last, _)) = page.get(PAGE_ROWS - 1) else { return };
+            from = [&last[..], &[0]].concat();
         }
+    }
+
+    /// Like [`Check::rows`], for a `visit` that looks up other rows.
+    fn rows_with_lookups<T: DeserializeOwned>(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Self, &[u8], T)) {
+        self.paged(prefix, |check, key, value| match try_decode(value) {
+            Ok(row) => visit(check, key, row),
+            Err(reason) => check.report.violations.add(|| format!("the row {} cannot be read: {reason}", hex(key))),
+        });
     }
 
     fn first(&mut self, from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
@@ -262,14 +298,7 @@ impl Check<'_> {
 
     /// Visits all rows under a prefix, and reports those that cannot be decoded.
     fn rows<T: DeserializeOwned>(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Violations, &[u8], T)) {
-        let violations = &mut self.report.violations;
-        self.kv.scan(prefix, &prefix_end(prefix), &mut |key, value| {
-            match try_decode(value) {
-                Ok(row) => visit(violations, key, row),
-                Err(reason) => violations.add(|| format!("the row {} cannot be read: {reason}", hex(key))),
-            }
-            true
-        });
+        self.rows_with_lookups(prefix, |check, key, row| visit(&mut check.report.violations, key, row));
     }
 }
 

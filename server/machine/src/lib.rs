@@ -59,9 +59,10 @@ pub use device_actions::actions_of_device;
 pub use features::Feature;
 pub use features::MACHINE_VERSION;
 pub use files::quotes_over;
-pub use notice::{Caller, Notice, ShareRequest, StatusRequest};
+pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
 pub use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
+pub use rows::{StoredUsage, add_usage, file_count};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;
@@ -240,6 +241,11 @@ impl Machine {
     /// The live sessions.
     pub fn sessions(&self) -> impl Iterator<Item = Peer> + '_ {
         self.clients.sessions.live().iter().map(|(id, session)| session.peer(*id))
+    }
+
+    /// The user and device of each live session.
+    pub fn callers(&self) -> impl Iterator<Item = Caller> + '_ {
+        self.clients.sessions.live().keys().map(|id| self.clients.sessions.caller(*id))
     }
 
     /// The keys of live and recently ended sessions, for tools that decrypt the log.

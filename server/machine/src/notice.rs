@@ -64,6 +64,7 @@ pub enum Notice {
         replies_partition: u32,
         number: u64,
         frame: [u8; 32],
+        report: Option<ReportRequest>,
     },
     /// One mark has expired before its retention time.
     EarlyExpiry {
@@ -92,6 +93,13 @@ pub enum StatusRequest {
     Disabled { among: Vec<NamespaceId> },
     /// Lists the shares that the user is a member of.
     Memberships { user: UserName },
+}
+
+/// An administrator's request for one page of a report that covers all partitions.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ReportRequest {
+    Usage { after: Option<NamespaceId> },
+    Sessions { after: Option<SessionId> },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

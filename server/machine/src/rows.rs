@@ -8,6 +8,7 @@ mod schema;
 mod shared;
 pub(super) mod shares;
 mod transaction;
+mod usage;
 mod users;
 
 pub use dated_epochs::dated_epoch;
@@ -24,6 +25,7 @@ pub(super) use shared::Shared;
 pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
 pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
 pub(super) use transaction::{Allowance, ReplayContext, RequestContext, Results, Transaction, reserved_amount};
+pub use usage::{StoredUsage, add_usage, file_count};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
 

@@ -125,7 +125,7 @@ impl Admin {
     ) -> Result<(Status, Vec<ServerWarning>), AdminError> {
         let (status, mut warnings) = (self.status(log).await?, Vec::new());
         if Feature::ServerConditions.is_in(status.version) {
-            let record = AccountRecord::Conditions { replies_partition: self.replies_partition };
+            let record = AccountRecord::Conditions { replies_partition: self.replies_partition, report: None };
             for (server, condition) in self.repeat(0, &record, false, Some::<Conditions>).await? {
                 for (description, fix) in condition.problems().map(explain) {
                     let message = format!("server {server} {description}");

@@ -1,9 +1,9 @@
 //! Starts an incremental backup with the content of an earlier backup, which it only reads.
 //!
-//! Pack files never change, so backups can share them. Each is verified before it is shared, so damage does not spread
-//! to later backups. The index comes last: without it, the new backup has no content.
+//! Pack files never change, so backups can share them. A pack is read only on request, or if its size or time
+//! shows a change. The index comes last: without it, the new backup has no content.
 
-use super::manifest::{Entry, Manifest};
+use super::manifest::{self, Entry, Manifest};
 use super::progress::Progress;
 use crate::data::Identity;
 use crate::packs::{INDEX_FILE, pack_number};
@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 /// Packs whose chunks need no further verification, by number.
 pub(super) type Verified = BTreeMap<u64, Entry>;
@@ -20,6 +21,8 @@ pub(super) type Verified = BTreeMap<u64, Entry>;
 pub(crate) struct Base {
     dir: PathBuf,
     manifest: Manifest,
+    /// Packs from before this time are shared unread. `None` verifies all.
+    trusted_until: Option<SystemTime>,
 }
 
 impl Base {
@@ -28,20 +31,32 @@ impl Base {
         let manifest = Manifest::parse(dir)?;
         let recovery = fs::read_to_string(dir.join("recovery.pub")).context("cannot read its recovery.pub")?;
         ensure!(recovery.trim() == cluster.recovery.to_string(), "it is a backup of another cluster");
-        Ok(Base { dir: dir.to_owned(), manifest })
+        let trusted_until = dir.join(manifest::FILE).metadata().and_then(|manifest| manifest.modified()).ok();
+        Ok(Base { dir: dir.to_owned(), manifest, trusted_until })
+    }
+
+    pub fn distrusted(self) -> Base {
+        Base { trusted_until: None, ..self }
     }
 
     fn share_with(&self, dest: &Path, progress: &Progress) -> Result<Verified> {
-        progress.start("verifying the earlier backup", Some(self.manifest.bytes()));
+        progress.start("reusing the earlier backup", Some(self.manifest.bytes()));
         let (files, mut verified) = (&self.manifest.files, Verified::new());
         let index = files.iter().find(|entry| entry.path.strip_prefix("packs/") == Some(INDEX_FILE));
         let Some(index) = index.filter(|index| self.is_intact(index, progress)) else { return Ok(verified) };
+        let mut has_links = true;
         for entry in files {
-            let Some(number) = entry.pack().and_then(pack_number).filter(|_| self.is_intact(entry, progress)) else {
-                continue;
-            };
+            let is_usable = |_: &u64| self.looks_unchanged(entry, progress) || self.is_intact(entry, progress);
+            let Some(number) = entry.pack().and_then(pack_number).filter(is_usable) else { continue };
             let (source, link) = (self.dir.join(&entry.path).canonicalize()?, dest.join(&entry.path));
-            if fs::hard_link(&source, &link).is_err() {
+            if let Err(error) = fs::hard_link(&source, &link) {
+                if std::mem::take(&mut has_links) {
+                    tracing::warn!(
+                        "cannot make hard links from {:?}: {error}; this backup copies all content, and takes as much \
+                         space as the first",
+                        self.dir
+                    );
+                }
                 copy(&source, &link)?;
             }
             if self.manifest.damage.is_none() {
@@ -53,6 +68,14 @@ impl Base {
         File::open(dest.join("packs"))?.sync_all()?;
         fs::rename(temporary, dest.join(&index.path))?;
         Ok(verified)
+    }
+
+    fn looks_unchanged(&self, entry: &Entry, progress: &Progress) -> bool {
+        let is_old = |file: &fs::Metadata| file.modified().is_ok_and(|modified| Some(modified) <= self.trusted_until);
+        let is_same =
+            self.dir.join(&entry.path).metadata().is_ok_and(|file| file.len() == entry.bytes && is_old(&file));
+        progress.add(if is_same { entry.bytes } else { 0 });
+        is_same
     }
 
     fn is_intact(&self, entry: &Entry, progress: &Progress) -> bool {

@@ -9,6 +9,7 @@ use crate::data::Identity;
 use anyhow::{Context, Result, ensure};
 use chrono::{DateTime, NaiveDateTime, TimeDelta};
 use std::fs::{self, DirBuilder, File};
+use std::io::ErrorKind;
 use std::num::NonZeroUsize;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ impl Series {
         let is_busy = matches!(handle.try_lock(), Err(fs::TryLockError::WouldBlock));
         ensure!(!is_busy, "another backup is writing to {dir:?}");
         let series = Series { dir: dir.to_owned(), cluster, keep, handle };
+        series.report_foreign_owners()?;
         series.delete_expired()?;
         if series.incomplete().join(manifest::FILE).exists() {
             remove_working_files(&series.incomplete())?;
@@ -50,8 +52,7 @@ impl Series {
         let mut backups = Vec::new();
         for entry in fs::read_dir(&self.dir).with_context(|| format!("cannot list {:?}", self.dir))? {
             let entry = entry?;
-            let is_dated = NaiveDateTime::parse_from_str(&entry.file_name().to_string_lossy(), TIME_IN_NAMES).is_ok();
-            if is_dated && Base::open(&entry.path(), &self.cluster).is_ok() {
+            if is_dated(&entry.path()) && Base::open(&entry.path(), &self.cluster).is_ok() {
                 backups.push(entry.path());
             }
         }
@@ -88,6 +89,20 @@ impl Series {
         Ok(expired)
     }
 
+    /// Names the backups that another user made here, usually root. They can be neither reused nor deleted.
+    fn report_foreign_owners(&self) -> Result<()> {
+        for path in fs::read_dir(&self.dir)?.flatten().map(|entry| entry.path()) {
+            if fs::read_dir(&path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+                let problem = format!("{path:?} belongs to another user; delete it, or `chown -R` it to this one");
+                ensure!(path != self.incomplete(), problem);
+                if is_dated(&path) {
+                    tracing::warn!("{problem}");
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn expired(&self) -> PathBuf {
         self.dir.join("kfs-expired")
     }
@@ -105,6 +120,10 @@ impl Series {
         let renamed = fs::rename(from, to).and_then(|()| self.handle.sync_all());
         renamed.with_context(|| format!("cannot rename {from:?} to {to:?}"))
     }
+}
+
+fn is_dated(path: &Path) -> bool {
+    NaiveDateTime::parse_from_str(&path.file_name().unwrap_or_default().to_string_lossy(), TIME_IN_NAMES).is_ok()
 }
 
 #[cfg(test)]

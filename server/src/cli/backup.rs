@@ -35,6 +35,9 @@ pub(super) struct BackupArgs {
     /// Write to a dated directory in DEST, starting from the newest backup there. Then delete all but the last N.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
+    /// Read all content that the earlier backup has, and transfer damaged parts again.
+    #[arg(long)]
+    verify: bool,
     /// The exit status if the backup was saved, but the cluster's data is damaged.
     #[arg(long, value_name = "N", default_value = "1")]
     damaged_status: NonZeroU8,
@@ -97,11 +100,14 @@ impl Storage {
     }
 }
 
-pub(super) fn backup(BackupArgs { dest, from, keep, damaged_status, cluster }: &BackupArgs) -> Result<()> {
+pub(super) fn backup(BackupArgs { dest, from, keep, verify, damaged_status, cluster }: &BackupArgs) -> Result<()> {
     ensure!(!dest.starts_with("s3:"), "a backup needs a local directory; for S3, see `run --restore-point-interval`");
     let setting = cluster.setting()?;
     let identity = data::Identity::read(&setting.data, setting.key_file.as_deref())?;
-    let open_base = |dir: &PathBuf| Base::open(dir, &identity).with_context(|| format!("cannot start from {dir:?}"));
+    let open_base = |dir: &PathBuf| -> Result<Base> {
+        let base = Base::open(dir, &identity).with_context(|| format!("cannot start from {dir:?}"))?;
+        Ok(if *verify { base.distrusted() } else { base })
+    };
     let base = from.as_ref().map(open_base).transpose()?;
     // Check only a real data directory. One with just a copy of the keys may hold the backups too.
     if setting.data.join("state").exists() {

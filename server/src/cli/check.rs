@@ -3,7 +3,9 @@
 mod unreadable;
 
 use crate::check::Report;
+use crate::data::DataDir;
 use crate::disk::Disk;
+use crate::packs::{self, LeftoverPack};
 use anyhow::bail;
 use proto::config::{Config, Options, ServerOptions};
 use proto::outln;
@@ -12,6 +14,16 @@ use unreadable::{UnreadableFile, unreadable_files};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
+    #[command(flatten)]
+    directory: Directory,
+    /// Print the report as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The data directory, for commands that need no Kafka.
+#[derive(clap::Args)]
+pub(super) struct Directory {
     /// The data directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -21,9 +33,18 @@ pub(super) struct Args {
     /// The cluster key, if it is not in the data directory.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Print the report as JSON.
-    #[arg(long)]
-    json: bool,
+}
+
+impl Directory {
+    /// The directory and its key file, from the flags and the configuration.
+    pub fn resolve(&self) -> anyhow::Result<(PathBuf, Option<PathBuf>)> {
+        let server = ServerOptions { data: self.data.clone(), key_file: self.key_file.clone() };
+        let config = Config::load(&Options { config: self.config.clone(), server, ..Options::default() })?;
+        let Some(data) = config.server.data else {
+            bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
+        };
+        Ok((data, config.server.key_file))
+    }
 }
 
 #[derive(serde::Serialize)]
@@ -31,19 +52,19 @@ struct Json<'a> {
     #[serde(flatten)]
     report: &'a Report,
     unreadable_files: &'a [UnreadableFile],
+    leftover_packs: &'a [LeftoverPack],
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
-    let server = ServerOptions { data: args.data.clone(), key_file: args.key_file.clone() };
-    let config = Config::load(&Options { config: args.config.clone(), server, ..Options::default() })?;
-    let Some(data) = config.server.data else {
-        bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
-    };
-    let report = crate::check::check(&data, config.server.key_file.as_deref(), &Disk::default())?;
-    let unreadable = unreadable_files(&data, config.server.key_file.as_deref(), &Disk::default(), &report)?;
+    let (data, key_file) = args.directory.resolve()?;
+    let report = crate::check::check(&data, key_file.as_deref(), &Disk::default())?;
+    let unreadable = unreadable_files(&data, key_file.as_deref(), &Disk::default(), &report)?;
+    let leftovers = packs::leftovers(&DataDir::open(&data, key_file.as_deref())?)?;
+    let json = Json { report: &report, unreadable_files: &unreadable, leftover_packs: &leftovers };
+    let mut lines = unreadable.iter().map(ToString::to_string).chain(leftovers.iter().map(ToString::to_string));
     let printed = match args.json {
-        true => outln!("{}", serde_json::to_string_pretty(&Json { report: &report, unreadable_files: &unreadable })?),
-        false => unreadable.iter().try_for_each(|file| outln!("{file}")).and_then(|()| outln!("{report}")),
+        true => outln!("{}", serde_json::to_string_pretty(&json)?),
+        false => lines.try_for_each(|line| outln!("{line}")).and_then(|()| outln!("{report}")),
     };
     report.ensure_sound(&data)?;
     Ok(printed?)

@@ -6,7 +6,7 @@ use super::{Cluster, Setting, connected_by};
 use crate::admin::servers::{Role, ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::disk::{Databases, Files};
-use crate::s3::{self, probe};
+use crate::s3;
 use proto::log::kafka::{KafkaLog, acl, doctor};
 use proto::message::DiskSpace;
 use proto::print::report::Report;
@@ -56,8 +56,8 @@ fn bucket(dir: &Path, identity: &Identity, report: &mut Report) {
     let fix = "check the bucket's quota, and allow s3:PutObject, s3:GetObject, s3:ListBucket and s3:DeleteObject";
     let Some(probed) = report.require("objects", s3::block_on(bucket.probe(PROBE_BYTES)), fix) else { return };
     report.ok("objects", format!("{bucket} allows uploads, reads, listings and deletions"));
-    if probed.is_versioned {
-        report.warning("objects", format!("{bucket} {}", probe::VERSIONED), probe::FIX_VERSIONED);
+    for (problem, fix) in probed.warnings() {
+        report.warning("objects", format!("{bucket} {problem}"), fix);
     }
 }
 

@@ -3,12 +3,14 @@
 //! A preallocated file, the *ballast*, protects some of that space from other programs. The server deletes the file
 //! when no other space is left.
 
-use super::{Databases, Disk, Space, reserve_bytes};
+use super::verified::REPAIR;
+use super::{Databases, Disk, Outlook, Space, reserve_bytes};
+use crate::data::DataError;
 use proto::message::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +28,7 @@ pub(crate) struct MetadataDisk {
     needs_ballast: bool,
     measured: Option<Instant>,
     is_full: bool,
+    outlook: Outlook,
 }
 
 /// The bytes that the next checkpoints will write.
@@ -45,8 +48,9 @@ impl MetadataDisk {
             needs_ballast: true,
             measured: None,
             is_full: false,
+            outlook: Outlook::default(),
         };
-        if let Some(space) = metadata.databases.space(&metadata.state_dir) {
+        if let Some(space) = metadata.space() {
             metadata.release_ballast_if_needed(space);
         }
         metadata
@@ -56,18 +60,38 @@ impl MetadataDisk {
         self.is_full
     }
 
+    pub fn ensure_undamaged(&self) -> Result<(), DataError> {
+        let Some((path, reason)) = self.databases.damage() else { return Ok(()) };
+        Err(DataError::Damaged { path, reason: format!("{reason}; {REPAIR}") })
+    }
+
+    pub fn space(&self) -> Option<Space> {
+        self.databases.space(&self.state_dir)
+    }
+
+    pub fn set_outlook(&mut self, outlook: Outlook) {
+        self.outlook = outlook;
+    }
+
+    pub fn holds(&self, dir: &Path) -> bool {
+        is_same_filesystem(&self.state_dir, dir)
+    }
+
     pub fn is_measurement_due(&self, now: Instant) -> bool {
         self.measured.is_none_or(|measured| now >= measured + MEASURE_INTERVAL)
     }
 
     pub fn measure(&mut self, unsaved: Unsaved, now: Instant) {
         self.measured = Some(now);
-        let Some(space) = self.databases.space(&self.state_dir) else { return };
+        let Some(space) = self.space() else { return };
         let space = space.without(unsaved.row_bytes);
-        let was_full = std::mem::replace(&mut self.is_full, space.level() == DiskSpace::Full);
+        let was_full = std::mem::replace(&mut self.is_full, space.given(self.outlook).level() == DiskSpace::Full);
         if self.is_full && !was_full {
             let dir = self.state_dir.display();
-            tracing::error!("the disk of {dir} is full, so writes fail; delete files or enlarge the disk");
+            tracing::error!(
+                "the disk of {dir} is full, so writes fail; enlarge it, or delete files and purge their history. \
+                 `kfs-server user list` shows who uses the space"
+            );
         }
         let space = space.without(unsaved.content_bytes);
         self.release_ballast_if_needed(space);
@@ -95,6 +119,11 @@ impl MetadataDisk {
             );
         }
     }
+}
+
+pub(crate) fn is_same_filesystem(one: &Path, other: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    device(one) == device(other)
 }
 
 /// The ballast file's size. It is so small that deleting it does not resume ingest, which needs half of the reserve.

@@ -3,14 +3,16 @@
 
 use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
-use super::{PackError, pack_path};
+use super::{PackError, pack_number, pack_path};
+use crate::data::DataDir;
 use crate::disk::{Disk, Wait};
 use crate::s3::Bucket;
 use kfs_machine::check::Violations;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -70,6 +72,35 @@ pub(crate) fn check_with_bucket(
         Ok(report) => report,
         Err(panic) => std::panic::resume_unwind(panic),
     })
+}
+
+/// A pack file that the index does not list.
+#[derive(Serialize)]
+pub(crate) struct LeftoverPack {
+    path: String,
+    bytes: u64,
+}
+
+/// Finds the leftover files on the local disk. A server keeps them, because its index could be an outdated copy.
+pub(crate) fn leftovers(data: &DataDir) -> anyhow::Result<Vec<LeftoverPack>> {
+    let index = Index::open(&data.packs(), data.identity.cluster_key.id().0, &Disk::default())?;
+    let known = BTreeSet::from_iter(index.packs()?.into_iter().map(|(pack, ..)| pack).chain(index.obsolete()?));
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(data.packs())? {
+        let entry = entry?;
+        if entry.file_name().to_str().and_then(pack_number).is_some_and(|pack| !known.contains(&pack)) {
+            found.push(LeftoverPack { path: entry.path().display().to_string(), bytes: entry.metadata()?.len() });
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    Ok(found)
+}
+
+impl fmt::Display for LeftoverPack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let LeftoverPack { path, bytes } = self;
+        write!(f, "LEFTOVER: {path:?} ({bytes} bytes) is not in the index; delete it if this check finds no violation")
+    }
 }
 
 struct Check<'a> {

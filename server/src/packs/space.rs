@@ -4,7 +4,7 @@
 //! in Kafka.
 
 use super::Packs;
-use crate::disk::Space;
+use crate::disk::{Outlook, Space};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use proto::message::{DiskSpace, Outcome, PreflightResponse, Reply, Response};
@@ -16,14 +16,14 @@ impl Packs {
     /// Measures the free disk space. While it is low, freed chunks are dropped without a grace period.
     pub fn look_at_disk(&self) {
         self.set_space_level(
-            self.space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::level),
+            self.spare_space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::level),
         );
     }
 
     /// Marks the disk as full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
     /// [`Packs::look_at_disk`] clears the state.
     pub(crate) fn notice_full_disk(&self) {
-        if self.space().is_some_and(|space| space.level() == DiskSpace::Full) {
+        if self.spare_space().is_some_and(|space| space.level() == DiskSpace::Full) {
             self.set_space_level(DiskSpace::Full);
         }
     }
@@ -75,7 +75,8 @@ impl Packs {
 
     /// The content that still fits on the disk. `None` if that is unknown, as with an object store.
     pub(crate) fn usable_bytes(&self) -> Option<u64> {
-        self.shared.disk.databases.usable_bytes(&self.shared.dir).filter(|_| self.is_local())
+        let usable = self.shared.disk.databases.usable_bytes(&self.shared.dir).filter(|_| self.is_local())?;
+        Some(self.spare_space().map_or(usable, Space::usable_bytes))
     }
 
     /// Fills in `spare_disk_bytes` if the reply's payload is a `RelocationCost`.
@@ -84,7 +85,7 @@ impl Packs {
             && (1..=MAX_COST_BYTES).contains(&payload.len())
             && let Some(Response::Preflight(PreflightResponse::Cost(mut cost))) = Response::decode(&payload)
         {
-            cost.spare_disk_bytes = self.space().map(Space::spare_bytes);
+            cost.spare_disk_bytes = self.spare_space().map(Space::spare_bytes);
             return Response::Preflight(PreflightResponse::Cost(cost)).encode();
         }
         payload
@@ -92,6 +93,19 @@ impl Packs {
 
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.shared.lock().buffered_bytes()
+    }
+
+    pub(crate) fn dir(&self) -> &std::path::Path {
+        &self.shared.dir
+    }
+
+    /// Tells a store that shares its disk with the metadata what those databases hold back.
+    pub(crate) fn set_outlook(&self, outlook: Outlook) {
+        *self.shared.outlook.lock().expect("nobody panics while holding it") = outlook;
+    }
+
+    fn spare_space(&self) -> Option<Space> {
+        Some(self.space()?.given(*self.shared.outlook.lock().expect("nobody panics while holding it")))
     }
 
     /// The space that is left once the buffers are written.

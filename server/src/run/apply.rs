@@ -16,7 +16,9 @@ mod history;
 mod mirrors;
 mod opening;
 pub(super) mod progress;
+mod reclaim;
 mod removed_users;
+pub(super) mod reports;
 mod revocations;
 
 pub use failover::Failover;
@@ -31,13 +33,14 @@ use crate::error::ServerError;
 use crate::login::Attempts;
 use crate::metrics::{REPLIES, WORK};
 use crate::packs::Packs;
+use crate::traffic::Flow;
 use kfs_machine::Feature;
 use kfs_machine::effect::{Effect, NotApplied, Urgency};
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, Consumer, LogError, Record, Sink, Topic};
 use proto::message::{DiskSpace, Outcome, ServerRecord};
 use proto::planted::{Bug, planted};
-use proto::{Epoch, Position, ServerId, task};
+use proto::{Epoch, Position, ServerId, SessionId, task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -113,6 +116,7 @@ pub struct State {
     removed_users: removed_users::RemovedUsers,
     fitness: fitness::Fitness,
     low_disk: history::LowDisk,
+    reclaimer: reclaim::Reclaimer,
     expiry_log: history::ExpiryLog,
     opening_sent: bool,
     /// Whether the servers' reported offsets have been checked against the log's end.
@@ -350,6 +354,8 @@ impl Apply {
         // checkpoint.
         self.packs.failure()?;
         if self.metadata_disk.is_measurement_due(now) {
+            self.metadata_disk.ensure_undamaged()?;
+            self.state.reclaimer.run_if_due(&mut self.partitions, &mut self.metadata_disk, &self.packs, now)?;
             self.measure_disk(now);
         }
         self.take_due_checkpoints(now);
@@ -441,7 +447,12 @@ impl Apply {
             applied => applied?,
         };
         let Some(mut applied) = applied else { return Ok(Urgency::Awaited) };
-        durability::add_reports(partition, &self.packs, &record.value, &mut applied.effects, now)?;
+        let traffic = &self.sessions.traffic;
+        durability::add_reports(partition, &self.packs, traffic, &record.value, &mut applied.effects, now)?;
+        if let Some(header) = header.as_ref().filter(|header| header.kind == Kind::Request && applied.skipped.is_none())
+        {
+            traffic.add(SessionId(header.sender), Flow::Up, record.value.len(), now);
+        }
 
         let epoch = partition.machine.epoch();
         if self.state.opening_sent && epoch > self.own.epoch(record.partition) {
@@ -519,7 +530,8 @@ impl Apply {
                     Ok(_) => REPLIES.add("Ok", 1),
                     Err(refusal) => REPLIES.add_variant(refusal),
                 }
-                self.replies.reply(epoch, &to, number, request, &answer, &payload);
+                let bytes = self.replies.reply(epoch, &to, number, request, &answer, &payload);
+                self.sessions.traffic.add(to.session, Flow::Down, bytes, Instant::now());
             }
             Effect::Push { to, number, body } => self.replies.notify(epoch, &to, number, &body),
             Effect::SessionEnded { session, replies_partition, number, request, at } => {

@@ -2,7 +2,7 @@
 
 use super::apply::Apply;
 use super::partition::{Fork, Partition};
-use super::{Control, Progress};
+use super::{Control, Progress, Storage};
 use crate::error::ServerError;
 use crate::state_copy::repair::Peers;
 use crate::store::state_copy::StoreReader;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 /// A request to the apply loop, which alone has access to the state.
 pub(crate) enum Query {
     Progress(std::sync::mpsc::SyncSender<Progress>),
+    Storage(std::sync::mpsc::SyncSender<Storage>),
     /// Returns a reader of each partition's last checkpoint, or `None` for a partition without one.
     Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
     /// Returns a copy of the partition's state, or `None` until all records before `applied` are applied.
@@ -113,6 +114,11 @@ impl Apply {
     pub(super) fn handle_query(&mut self, query: Query) -> Result<(), ServerError> {
         match query {
             Query::Progress(reply) => drop(reply.try_send(self.progress())),
+            Query::Storage(reply) => {
+                let storage = self.storage();
+                self.check_stores()?;
+                drop(reply.try_send(storage));
+            }
             Query::User { user, reply } => {
                 let zero = &self.partitions[0];
                 let now =

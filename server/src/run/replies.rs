@@ -67,6 +67,7 @@ impl ReplySender {
         }
     }
 
+    /// Returns the size of the reply's frame.
     pub fn reply(
         &mut self,
         epoch: Epoch,
@@ -75,10 +76,10 @@ impl ReplySender {
         request: [u8; 32],
         reply: &Reply,
         payload: &Bytes,
-    ) {
+    ) -> usize {
         let head = Head { kind: Kind::Answer, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
         let payload = Response::encrypt_payload(&to.key, reply, payload.clone());
-        self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload);
+        self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload)
     }
 
     pub fn notify(&mut self, epoch: Epoch, to: &Peer, number: NotificationNo, body: &NotificationBody) {
@@ -169,19 +170,24 @@ impl ReplySender {
         answers: Option<[u8; 32]>,
         body: &T,
         payload: &[u8],
-    ) {
+    ) -> usize {
         let context = Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         let frame = match seal(key, head, &context, body, payload) {
             Ok(sealed) => sealed.record,
             // The state machine keeps replies within the record size, so this is a bug. The client gets no reply.
-            Err(error) => return tracing::error!("cannot encrypt the {:?} {}: {error}", head.kind, head.number),
+            Err(error) => {
+                tracing::error!("cannot encrypt the {:?} {}: {error}", head.kind, head.number);
+                return 0;
+            }
         };
-        if !self.batch.accepts(head, partition, frame.len()) {
+        let bytes = frame.len();
+        if !self.batch.accepts(head, partition, bytes) {
             self.flush();
             (self.batch.sender, self.batch.partition) = (head.sender, partition);
         }
         self.batch.has_notification |= head.kind == Kind::Push;
-        self.batch.bytes += frame.len();
+        self.batch.bytes += bytes;
         self.batch.frames.push(frame);
+        bytes
     }
 }

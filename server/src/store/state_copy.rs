@@ -43,7 +43,8 @@ impl PartitionStore {
         let database = self.database.clone().filter(|_| self.base.is_some());
         let base = database.as_ref().map(|database| self.file.read_rows(database)).transpose()?;
         let (file, frozen, changed) = (self.file.clone(), self.frozen.clone(), self.changed.clone());
-        Ok(PartitionStore { file, database, base, frozen, changed, gaps: Gaps::default(), changes: 0, failed: None })
+        let gaps = Gaps::default();
+        Ok(PartitionStore { file, database, base, frozen, changed, gaps, changes: 0, reusable_bytes: 0, failed: None })
     }
 
     pub(crate) fn for_each_row(
@@ -161,7 +162,7 @@ impl StoreWriter {
         let commit = || -> Result<(), redb::Error> {
             let mut write = self.database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            write.set_quick_repair(true);
+            write.set_two_phase_commit(true);
             {
                 let mut table = write.open_table(ROWS)?;
                 for (key, value) in &rows {

@@ -92,7 +92,7 @@ impl<W: Waiter> Core<W> {
     }
 
     fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
-        let payload = query.map(|query| query.encode()).unwrap_or_default();
+        let payload = query.map_or_else(proto::durability::plain_renewal, |query| query.encode());
         self.send_entry(now_ms, Entry { payload, ..Entry::internal(Op::Session(SessionOp::Renew), now_ms) }, out);
     }
 

@@ -91,9 +91,9 @@ impl Machine {
                 accounts::share_record(txn, &mut self.clients, &mut self.retention, &self.secrets, &record)
             }
             _ if self.partition != 0 => {}
-            AccountRecord::Conditions { replies_partition } => {
+            AccountRecord::Conditions { replies_partition, report } => {
                 let (number, frame) = (header.number, frame.hash());
-                txn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame });
+                txn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame, report });
             }
             AccountRecord::AdminShares { replies_partition, request } => {
                 let (number, frame) = (header.number, frame.hash());

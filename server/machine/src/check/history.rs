@@ -1,50 +1,48 @@
 //! Checks one namespace's history: each history row has exactly one index entry, and each entry has its row.
 
-use super::{Check, hex, name_in};
+use super::{Check, Fingerprint, References, hex, name_in};
 use crate::features::Feature;
 use crate::history::{Charge, HistoryIndexRow, Retained, Transition, ended, original_key, retained_prefix, row_bytes};
-use crate::rows::{ExtentRow, Timeline, prefix_end, table, timeline_key, try_decode};
+use crate::rows::{ExtentRow, Timeline, table, timeline_key, try_decode};
 use proto::NamespaceId;
-use proto::chunk::ChunkName;
 use proto::message::Mark;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Check<'_> {
     /// Checks history and adds its chunks to `references`. Returns its size in bytes.
-    pub(super) fn history(&mut self, namespace: NamespaceId, references: &mut BTreeMap<ChunkName, u64>) -> u64 {
+    pub(super) fn history(&mut self, namespace: NamespaceId, references: &mut References) -> u64 {
         let number = namespace.0;
-        let mut rows: BTreeMap<Vec<u8>, (u64, Option<ExtentRow>)> = BTreeMap::new();
+        let mut unlisted = BTreeSet::new();
         let mut bytes = 0;
-        let prefix = [&[table::HISTORY][..], &number.to_be_bytes()].concat();
-        let violations = &mut self.report.violations;
-        self.kv.scan(&prefix, &prefix_end(&prefix), &mut |key, value| {
-            let is_extent = original_key(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
-            let mut extent = None;
-            if is_extent {
-                match try_decode::<ExtentRow>(value) {
-                    Ok(row) => *references.entry(extent.insert(row).chunk).or_default() += 1,
-                    Err(reason) => {
-                        violations.add(|| format!("the row of history {} cannot be read: {reason}", hex(key)));
-                        return true;
-                    }
+        let rows_prefix = [&[table::HISTORY][..], &number.to_be_bytes()].concat();
+        self.paged(&rows_prefix, |check, key, value| match extent_in(key, value) {
+            Ok(extent) => {
+                if let Some(extent) = extent {
+                    *references.entry(Fingerprint::of_chunk(&extent.chunk)).or_default() += 1;
                 }
+                unlisted.insert(Fingerprint::of(key));
             }
-            rows.insert(key.to_vec(), (row_bytes(key, value), extent));
-            true
+            Err(reason) => {
+                check.report.violations.add(|| format!("the row of history {} cannot be read: {reason}", hex(key)));
+            }
         });
-        self.report.history_rows += rows.len() as u64;
+        self.report.history_rows += unlisted.len() as u64;
 
         let now = self.live.now;
         let mut pinned_bytes = 0;
-        let mut retained: BTreeMap<ChunkName, Retained> = BTreeMap::new();
+        let mut retained: BTreeMap<Fingerprint, Retained> = BTreeMap::new();
         for list in [table::PAST, table::PINNED] {
             let prefix = [&[list][..], &number.to_be_bytes()].concat();
-            self.rows::<HistoryIndexRow>(&prefix, |violations, key, past| {
+            self.rows_with_lookups::<HistoryIndexRow>(&prefix, |check, key, past| {
+                let violations = &mut check.report.violations;
                 pinned_bytes += if list == table::PINNED { past.bytes } else { 0 };
                 bytes += past.bytes;
-                let weight = rows.remove(&past.key).map(|(own_bytes, extent)| match extent {
+                let value = unlisted.remove(&Fingerprint::of(&past.key)).then(|| check.kv.get(&past.key)).flatten();
+                let row =
+                    value.map(|value| (row_bytes(&past.key, &value), extent_in(&past.key, &value).unwrap_or(None)));
+                let weight = row.map(|(own_bytes, extent)| match extent {
                     Some(extent) if past.bytes == own_bytes => {
-                        let chunk = retained.entry(extent.chunk).or_default();
+                        let chunk = retained.entry(Fingerprint::of_chunk(&extent.chunk)).or_default();
                         chunk.apply(&extent, Transition::Added);
                         if list == table::PINNED {
                             chunk.apply(&extent, Transition::Pinned);
@@ -63,8 +61,11 @@ impl Check<'_> {
         }
         let content = self.retained(namespace, retained, references);
         self.timeline(namespace, pinned_bytes + content.pinned_bytes);
-        for key in rows.keys() {
-            self.report.violations.add(|| format!("the history index lacks {}", hex(key)));
+        if !unlisted.is_empty() {
+            self.paged(&rows_prefix, |check, key, _| {
+                let is_listed = !unlisted.contains(&Fingerprint::of(key));
+                check.report.violations.check(is_listed, || format!("the history index lacks {}", hex(key)));
+            });
         }
         bytes + content.bytes
     }
@@ -73,12 +74,13 @@ impl Check<'_> {
     fn retained(
         &mut self,
         namespace: NamespaceId,
-        mut found: BTreeMap<ChunkName, Retained>,
-        references: &BTreeMap<ChunkName, u64>,
+        mut found: BTreeMap<Fingerprint, Retained>,
+        references: &References,
     ) -> Charge {
         let (prefix, mut sum) = (retained_prefix(namespace).done(), Charge::default());
         self.rows::<Retained>(&prefix, |violations, key, stored| {
             let expected = name_in(&key[prefix.len()..]).and_then(|chunk| {
+                let chunk = Fingerprint::of_chunk(&chunk);
                 let (found, charged) = (found.remove(&chunk)?, stored.due(*references.get(&chunk)?));
                 Some(Retained { size_bytes: stored.size_bytes.max(found.size_bytes), charged, ..found })
             });
@@ -86,9 +88,9 @@ impl Check<'_> {
             sum.bytes += stored.charged.bytes;
             sum.pinned_bytes += stored.charged.pinned_bytes;
         });
-        for chunk in found.keys() {
-            self.report.violations.add(|| format!("history references the chunk {chunk} but does not count it"));
-        }
+        self.report.violations.check(found.is_empty(), || {
+            format!("the history of namespace {} references {} chunks that it does not count", namespace.0, found.len())
+        });
         sum
     }
 
@@ -113,4 +115,10 @@ impl Check<'_> {
             format!("namespace {number} has {pinned_bytes} pinned bytes but records {}", timeline.pinned_bytes)
         });
     }
+}
+
+/// The extent in a history row, if it holds one.
+fn extent_in(key: &[u8], value: &[u8]) -> Result<Option<ExtentRow>, String> {
+    let is_extent = original_key(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
+    is_extent.then(|| try_decode(value)).transpose()
 }

@@ -1,10 +1,10 @@
 //! Checks one namespace's tree: inodes, directory entries, extents, extended attributes and usage counters.
 
-use super::{Check, u64_at};
+use super::{Check, Fingerprint, References, u64_at};
 use crate::features::Feature;
 use crate::rows::{Begin, DirentRow, ExtentRow, InodeRow, NamespaceRow, ValueRow, namespace_key, table, try_decode};
 use crate::tree::xattr_cursor_key;
-use proto::chunk::{CHUNK_BYTES, ChunkName};
+use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Cursor, FileKind, Rights};
 use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,9 +42,9 @@ struct InodeSummary {
 
 impl Check<'_> {
     /// Checks one namespace. Returns the number of references to each chunk.
-    pub(super) fn namespace(&mut self, namespace: NamespaceId) -> BTreeMap<ChunkName, u64> {
+    pub(super) fn namespace(&mut self, namespace: NamespaceId) -> References {
         let mut inodes: BTreeMap<Ino, InodeTally> = BTreeMap::new();
-        let mut references: BTreeMap<ChunkName, u64> = BTreeMap::new();
+        let mut references = References::new();
         let owners = self.inodes(namespace, &mut inodes);
         self.names(namespace, &mut inodes);
         self.extents(namespace, &owners, &mut inodes, &mut references);
@@ -60,10 +60,12 @@ impl Check<'_> {
             self.inode(*ino, tally);
         }
         self.reachable(&inodes);
+        let (count, last) = (inodes.len() as u64, inodes.last_key_value().map_or(Ino(0), |(ino, _)| *ino));
+        drop((inodes, owners));
         let history_bytes = self.history(namespace, &mut references);
         self.report.used_bytes += used;
         self.report.history_bytes += history_bytes;
-        self.counts(namespace, &inodes, used, history_bytes);
+        self.counts(namespace, count, last, used, history_bytes);
         references
     }
 
@@ -134,7 +136,7 @@ impl Check<'_> {
         namespace: NamespaceId,
         owners: &BTreeMap<Ino, Ino>,
         inodes: &mut BTreeMap<Ino, InodeTally>,
-        references: &mut BTreeMap<ChunkName, u64>,
+        references: &mut References,
     ) {
         let mut orphaned = BTreeSet::new();
         self.rows::<Begin>(&prefix(table::ORPHANED, namespace), |violations, key, _| {
@@ -173,7 +175,7 @@ impl Check<'_> {
             if !is_orphan {
                 inodes.entry(ino).or_default().covered += u64::from(row.len);
             }
-            *references.entry(row.chunk).or_default() += 1;
+            *references.entry(Fingerprint::of_chunk(&row.chunk)).or_default() += 1;
         });
         self.report.extents += count;
     }
@@ -262,7 +264,7 @@ impl Check<'_> {
         }
     }
 
-    fn counts(&mut self, namespace: NamespaceId, inodes: &BTreeMap<Ino, InodeTally>, used: u64, history_bytes: u64) {
+    fn counts(&mut self, namespace: NamespaceId, count: u64, last: Ino, used: u64, history_bytes: u64) {
         let number = namespace.0;
         let row = self.kv.get(&namespace_key(namespace)).map(|bytes| try_decode::<NamespaceRow>(&bytes));
         let violations = &mut self.report.violations;
@@ -272,10 +274,9 @@ impl Check<'_> {
                 return violations.add(|| format!("the row of namespace {number} cannot be read: {reason}"));
             }
             // Partition 0 keeps the history of users whose namespaces live elsewhere.
-            None if inodes.is_empty() && history_bytes == 0 => return,
+            None if count == 0 && history_bytes == 0 => return,
             None => return violations.add(|| format!("namespace {number} has inodes or history and no row")),
         };
-        let count = inodes.len() as u64;
         violations.check(row.inodes_used == count, || {
             format!("namespace {number} has {count} inodes and says {}", row.inodes_used)
         });
@@ -286,7 +287,6 @@ impl Check<'_> {
             format!("namespace {number} has {history_bytes} bytes of history and says {}", row.history_bytes)
         });
         let next = Ino::new(namespace, row.next.min((1 << Ino::COUNTER_BITS) - 1));
-        let last = inodes.last_key_value().map_or(Ino(0), |(ino, _)| *ino);
         violations.check(last < next, || format!("namespace {number} would reuse inode {}", last.0));
     }
 }

@@ -64,7 +64,12 @@ impl Apply {
                     self.check_stores()?;
                     self.replies.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
-                Notice::ConditionsCall { to, replies_partition, number, frame } if is_active => {
+                Notice::ConditionsCall { to, replies_partition, number, frame, report: Some(request) } if is_active => {
+                    let report = self.report(&request, now);
+                    self.check_stores()?;
+                    self.replies.admin(at.epoch, to, replies_partition, number, frame, &report);
+                }
+                Notice::ConditionsCall { to, replies_partition, number, frame, report: None } if is_active => {
                     let conditions = self.conditions()?;
                     self.replies.admin(at.epoch, to, replies_partition, number, frame, &conditions);
                 }
@@ -225,7 +230,7 @@ impl Apply {
     }
 
     /// Fails if any row read has failed. An unreadable row looks absent, so no response may be sent before this check.
-    fn check_stores(&mut self) -> Result<(), ServerError> {
+    pub(in crate::run) fn check_stores(&mut self) -> Result<(), ServerError> {
         for partition in &mut self.partitions {
             partition.store.check()?;
         }

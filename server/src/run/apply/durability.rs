@@ -6,12 +6,13 @@
 use crate::error::ServerError;
 use crate::packs::Packs;
 use crate::run::partition::Partition;
+use crate::traffic::Traffic;
 use bytes::Bytes;
 use kfs_machine::effect::Effect;
 use kfs_machine::is_referenced;
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
-use proto::durability::{ChunkState, Query, Report};
+use proto::durability::{ChunkState, Query, Report, client_version};
 use proto::frame::{Frame, frames};
 use proto::log::Topic;
 use proto::log::kafka::incidents;
@@ -19,10 +20,11 @@ use proto::message::Outcome;
 use proto::seal::hash_of;
 use tokio::time::Instant;
 
-/// Adds a report to each reply in `effects` whose request in `record` carries a query.
+/// Adds a report to each reply in `effects` whose request in `record` carries a query, and notes clients' versions.
 pub fn add_reports(
     partition: &mut Partition,
     packs: &Packs,
+    traffic: &Traffic,
     record: &Bytes,
     effects: &mut [Effect],
     now: Instant,
@@ -36,7 +38,11 @@ pub fn add_reports(
         let frames = parsed.get_or_insert_with(|| frames(record.clone()).unwrap_or_default());
         // The hash identifies the frame that the state machine has authenticated.
         let frame = frames.iter().find(|frame| frame.header().number == number.0 && frame.hash() == *request);
-        if let Some(query) = frame.and_then(|frame| Query::decode(&frame.payload())) {
+        let Some(sent) = frame.map(Frame::payload) else { continue };
+        if let Some(version) = client_version(&sent) {
+            traffic.set_version(to.session, version);
+        }
+        if let Some(query) = Query::decode(&sent) {
             *payload = report(partition, packs, to.namespace, query, now)?.encode();
         }
     }

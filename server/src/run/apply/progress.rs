@@ -1,7 +1,7 @@
 //! Tells monitoring how far the apply loop has come.
 
 use super::Apply;
-use crate::run::{Control, Query};
+use crate::run::{Control, Query, Storage};
 use kfs_machine::Condition;
 use proto::log::Topic;
 use proto::message::DiskSpace;
@@ -42,8 +42,16 @@ impl Probe {
 
     /// Asks the apply loop for its progress, and blocks for the reply. `None` if the loop is stuck or has ended.
     pub fn progress(&self) -> Option<Progress> {
+        self.ask(Query::Progress)
+    }
+
+    pub fn storage(&self) -> Option<Storage> {
+        self.ask(Query::Storage)
+    }
+
+    fn ask<T>(&self, query: fn(std::sync::mpsc::SyncSender<T>) -> Query) -> Option<T> {
         let (reply, replied) = std::sync::mpsc::sync_channel(1);
-        self.control.try_send(Control::Query(Query::Progress(reply))).ok()?;
+        self.control.try_send(Control::Query(query(reply))).ok()?;
         replied.recv_timeout(REPLY_TIMEOUT).ok()
     }
 }

@@ -1,0 +1,39 @@
+//! `kfs-server compact`: shrinks a stopped server's databases.
+
+use super::check::Directory;
+use super::quota::format_bytes;
+use crate::data::{DataDir, salvage};
+use crate::disk::Disk;
+use crate::disk::metadata::MetadataDisk;
+use crate::packs::INDEX_FILE;
+use crate::store::PartitionStore;
+use anyhow::{Context, Result};
+use proto::outln;
+use std::os::unix::fs::MetadataExt;
+
+const CACHE_BYTES: usize = 128 << 20;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+
+pub(super) fn run(directory: &Directory) -> Result<()> {
+    let ((path, key_file), disk) = (directory.resolve()?, Disk::default());
+    // A completely full disk needs the ballast file's space.
+    MetadataDisk::open(&path, &disk);
+    let data = DataDir::open(&path, key_file.as_deref())?;
+    salvage::ensure_unmarked(&path)?;
+    let (cluster, index) = (&data.identity.cluster_key, data.packs().join(INDEX_FILE));
+    let partitions = 0..cluster.layout().request_partitions();
+    let size = || -> u64 {
+        let files = partitions.clone().map(|number| data.state().join(format!("{number}.redb"))).chain([index.clone()]);
+        files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * BLOCK_BYTES).sum()
+    };
+    let before = format_bytes(size(), " bytes");
+    for number in partitions.clone() {
+        PartitionStore::open(&data.state(), number, cluster.id().0, CACHE_BYTES, &disk)?.0.compact()?;
+    }
+    if index.exists() {
+        let compact = || -> Result<bool, redb::Error> { Ok(disk.database(&index, CACHE_BYTES)?.compact()?) };
+        compact().with_context(|| format!("cannot compact {index:?}; run `kfs-server check`"))?;
+    }
+    Ok(outln!("compacted the databases from {before} to {}", format_bytes(size(), " bytes"))?)
+}

@@ -1,0 +1,57 @@
+//! Keeps a full metadata disk recoverable: holds space back for deletions, and compacts databases that they have emptied.
+//!
+//! A compaction blocks the apply loop, so it runs only on a low disk and takes at most a tenth of the time.
+
+use crate::disk::Outlook;
+use crate::disk::metadata::MetadataDisk;
+use crate::error::ServerError;
+use crate::packs::Packs;
+use crate::run::partition::Partition;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// Deleting a file adds about 1 kB of history and feed rows.
+const DELETION_BYTES_PER_FILE: u64 = 1280;
+const PAUSE_PER_COMPACTION_TIME: u32 = 9;
+
+#[derive(Default)]
+pub(super) struct Reclaimer {
+    next_survey: Option<Instant>,
+    next_compaction: Option<Instant>,
+}
+
+impl Reclaimer {
+    pub fn run_if_due(
+        &mut self,
+        partitions: &mut [Partition],
+        disk: &mut MetadataDisk,
+        packs: &Packs,
+        now: Instant,
+    ) -> Result<(), ServerError> {
+        if self.next_survey > Some(now) {
+            return Ok(());
+        }
+        self.next_survey = Some(now + SURVEY_INTERVAL);
+        let Some(space) = disk.space() else { return Ok(()) };
+        let files: u64 = partitions.iter_mut().map(|at| kfs_machine::file_count(&mut at.store)).sum();
+        let outlook = Outlook {
+            reusable_bytes: partitions.iter().map(|at| at.store.reusable_bytes()).sum(),
+            deletion_bytes: files.saturating_mul(DELETION_BYTES_PER_FILE),
+        };
+        disk.set_outlook(outlook);
+        if disk.holds(packs.dir()) {
+            packs.set_outlook(outlook);
+        }
+        if self.next_compaction <= Some(now)
+            && space.needs_compaction(outlook)
+            && let Some(emptiest) = partitions.iter_mut().max_by_key(|at| at.store.reusable_bytes())
+            && emptiest.store.compact()?
+        {
+            let took = now.elapsed();
+            tracing::info!("compacted the database of partition {} in {took:.1?} to free disk space", emptiest.number);
+            self.next_compaction = Some(Instant::now() + took * PAUSE_PER_COMPACTION_TIME);
+        }
+        Ok(())
+    }
+}

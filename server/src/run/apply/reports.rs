@@ -1,0 +1,91 @@
+//! Reports who stores what and who is connected, for commands and metrics.
+
+use super::Apply;
+use crate::traffic::Flow;
+use kfs_machine::{Caller, ReportRequest, StoredUsage};
+use proto::login::CredentialId;
+use proto::message::UserName;
+use proto::{NamespaceId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// Entries in one reply. Each takes less than 400 bytes.
+const PAGE_ENTRIES: usize = 512;
+
+/// One page of a report. An empty page ends it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Report {
+    Usage(Vec<(NamespaceId, StoredUsage)>),
+    Sessions(Vec<(SessionId, SessionReport)>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SessionReport {
+    pub user: UserName,
+    /// `None` after a login with the password.
+    pub device: Option<String>,
+    pub version: Option<String>,
+    pub in_share: bool,
+    pub uploaded_bytes: u64,
+    pub downloaded_bytes: u64,
+}
+
+/// The usage of each home. Removed users have no name, and keep their shares that have members.
+pub(crate) struct Storage {
+    pub by_home: BTreeMap<NamespaceId, StoredUsage>,
+    pub names: Vec<(NamespaceId, UserName)>,
+}
+
+impl Apply {
+    pub(super) fn report(&mut self, request: &ReportRequest, now: Instant) -> Report {
+        match *request {
+            ReportRequest::Usage { after } => {
+                let homes = self.usage_by_home().into_iter().filter(|(home, _)| Some(*home) > after);
+                Report::Usage(homes.take(PAGE_ENTRIES).collect())
+            }
+            ReportRequest::Sessions { after } => {
+                let callers =
+                    self.partitions.iter().flat_map(|at| at.machine.callers().map(|caller| (at.number, caller)));
+                let later = callers.filter(|(_, caller)| Some(caller.session) > after);
+                let sorted = BTreeMap::from_iter(later.map(|found| (found.1.session, found)));
+                let page = sorted.into_iter().take(PAGE_ENTRIES);
+                Report::Sessions(
+                    page.map(|(id, (partition, caller))| (id, self.describe(partition, caller, now))).collect(),
+                )
+            }
+        }
+    }
+
+    pub(in crate::run) fn storage(&mut self) -> Storage {
+        let names = kfs_machine::check::files::owners(&mut self.partitions[0].store);
+        Storage { by_home: self.usage_by_home(), names }
+    }
+
+    fn usage_by_home(&mut self) -> BTreeMap<NamespaceId, StoredUsage> {
+        let mut by_home = BTreeMap::new();
+        self.partitions.iter_mut().for_each(|at| kfs_machine::add_usage(&mut at.store, &mut by_home));
+        by_home
+    }
+
+    fn describe(
+        &self,
+        partition: u32,
+        Caller { session, user, credential, .. }: Caller,
+        now: Instant,
+    ) -> SessionReport {
+        let traffic = &self.sessions.traffic;
+        SessionReport {
+            user,
+            device: match credential {
+                // Version 1 accepted device names of any length.
+                Some(CredentialId::Device(name)) => Some(name[..name.floor_char_boundary(UserName::MAX_BYTES)].into()),
+                Some(CredentialId::Password) | None => None,
+            },
+            version: traffic.version(session),
+            in_share: self.sessions.find(partition, session).is_some_and(|peer| peer.namespace.is_share()),
+            uploaded_bytes: traffic.recent_bytes(session, Flow::Up, now),
+            downloaded_bytes: traffic.recent_bytes(session, Flow::Down, now),
+        }
+    }
+}
