@@ -130,7 +130,7 @@ impl Kfs {
                 cluster
             }
         };
-        cluster.user_add("bench")?;
+        cluster.user_add_with("bench", &["--quota", "100G"])?;
         let mount = cluster.mount("bench")?;
         Ok(Kfs { dir: mount.path().to_owned(), mount: Some(mount), cluster })
     }

@@ -2,10 +2,11 @@
 //!
 //! All run on one warm broker. A second table has their costs in raw round trips, records, bytes and CPU time.
 
+mod data_path;
 mod watched;
 
 use super::sshfs::Sshfs;
-use super::work::{self, SMALL_BYTES, at_random, cold, timed};
+use super::work::{self, SMALL_BYTES, timed};
 use super::{Kfs, Remote};
 use crate::device::Device;
 use crate::raw::Raw;
@@ -23,14 +24,12 @@ use harness::tree::Random;
 use harness::{Process, Scratch, run, sh};
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use watched::SourceTree;
 
 const FAR: Distance = Distance { round_trip: Duration::from_millis(20), rate: None };
-const RANDOM_READS_FOR: Duration = Duration::from_secs(4);
 const IDLE_FOR: Duration = Duration::from_secs(10);
 const RAW_TRIPS: usize = 500;
 const FAR_RAW_TRIPS: usize = 10;
@@ -54,6 +53,9 @@ pub struct OverheadArgs {
     /// Size of the large file, in MiB. The mount's cache has an eighth of that for the random reads.
     #[arg(long = "bulk", value_name = "MIB", default_value_t = 512, value_parser = at_least(16))]
     bulk_mib: usize,
+    /// Also run `sequential`, `random`, `fsync` and `put` with the programs in this directory. May be repeated.
+    #[arg(long = "baseline", value_name = "DIR")]
+    baselines: Vec<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -70,6 +72,10 @@ enum Workload {
     Sequential,
     /// Random reads beyond the cache.
     Random,
+    /// Appends of 4 KiB, each with an fsync.
+    Fsync,
+    /// The first `kfs put` of a large file, and its `kfs get`.
+    Put,
     /// A first sync, beside Syncthing.
     Sync,
     /// The CPU time of an idle `kfs dev`, measured once.
@@ -81,12 +87,12 @@ struct Meter<'a> {
     kafka: &'a Kafka,
     log: KafkaLog,
     broker_pid: u32,
-    server_pid: u32,
 }
 
 struct Bench<'a> {
     args: &'a OverheadArgs,
     kfs: Kfs,
+    baselines: Vec<Kfs>,
     sshfs: Sshfs,
     raw: Raw,
     meter: Meter<'a>,
@@ -115,14 +121,16 @@ pub fn measure(args: &OverheadArgs) -> Result<()> {
 
 impl<'a> Bench<'a> {
     fn start(args: &'a OverheadArgs, kafka: &'a Kafka) -> Result<Bench<'a>> {
-        let mut kfs = Kfs::start(None, |_| Ok(Broker::at(kafka.bootstrap())))?;
+        let broker = |_: &str| Ok(Broker::at(kafka.bootstrap()));
+        let kfs = Kfs::start(None, broker)?;
         let log = KafkaLog::connect(KafkaSettings::new(kafka.bootstrap(), kfs.cluster.prefix()))?;
         let broker_pid = kafka.pid(0).context("the broker has stopped")?;
         Ok(Bench {
             args,
+            baselines: args.baselines.iter().map(|dir| Kfs::start(Some(dir), broker)).collect::<Result<_>>()?,
             sshfs: Sshfs::start(None)?,
             raw: Raw::start(&kafka.bootstrap())?,
-            meter: Meter { kafka, log, broker_pid, server_pid: kfs.cluster.server().pid() },
+            meter: Meter { kafka, log, broker_pid },
             copier: Device::of_new_user(&kfs.cluster, "copier")?,
             kfs,
             speeds: Table::default(),
@@ -139,6 +147,7 @@ impl<'a> Bench<'a> {
             fs::create_dir(&here)?;
             write_rate(&here.join("bulk"), 8)?;
             read_rate(&there.join("bulk"), 8)?;
+            self.raw.bulk(64)?;
             create_together([&here, &there], self.args.files / 2)?;
             let (trip_ms, percent) = (self.raw.round_trip(4 * RAW_TRIPS)?, jit.percent()?);
             eprintln!("warming up: raw round trip {trip_ms:.2} ms, JIT compiler {percent:.0}% of a core");
@@ -158,8 +167,10 @@ impl<'a> Bench<'a> {
                 Workload::FarCopy => self.far_copy(&name),
                 Workload::Shared => self.shared(&name),
                 Workload::Stat => self.stat(&name),
-                Workload::Sequential => self.sequential(),
-                Workload::Random => self.random(),
+                Workload::Sequential => self.sequential(round),
+                Workload::Random => self.random(round),
+                Workload::Fsync => self.fsync(round),
+                Workload::Put => self.put(round),
                 Workload::Sync => self.first_sync(&name),
                 Workload::Idle => continue,
             };
@@ -238,42 +249,6 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    fn sequential(&mut self) -> Result<()> {
-        let ([ours, theirs], mib) = (self.paths("bulk"), self.args.bulk_mib);
-        [&ours, &theirs].into_iter().filter(|file| file.exists()).try_for_each(fs::remove_file)?;
-        let (write, write_cpu) = self.meter.cpu_per_gib(&self.kfs, mib, || write_rate(&ours, mib))?;
-        cold(&mut self.kfs)?;
-        let (read, read_cpu) = self.meter.cpu_per_gib(&self.kfs, mib, || read_rate(&ours, mib))?;
-        self.record_rates("write in sequence and fsync, MB/s", write, write_rate(&theirs, mib)?);
-        cold(&mut self.sshfs)?;
-        self.record_rates("read in sequence, cold, MB/s", read, read_rate(&theirs, mib)?);
-        for (how, seconds) in [("written", write_cpu), ("read", read_cpu)] {
-            for (process, seconds) in ["broker", "server", "mount"].into_iter().zip(seconds) {
-                self.costs.record(&format!("CPU time of the {process} per GiB {how}, s"), seconds);
-            }
-        }
-        Ok(())
-    }
-
-    fn random(&mut self) -> Result<()> {
-        let ([ours, theirs], mib) = (self.paths("bulk"), self.args.bulk_mib);
-        for file in [&ours, &theirs].into_iter().filter(|file| !file.exists()) {
-            through::write_file(file, mib, 1)?;
-        }
-        self.kfs.remount_with(&format!("cache={}M", mib / 8))?;
-        // sshd has its file in the page cache, so the kfs server gets its packs there too.
-        sh(&self.kfs.cluster.data(), "find . -name '*.pack' -exec cat {} + >/dev/null || true", &[])?;
-        let (trip_ms, before) = (self.raw_trip_ms()?, self.meter.download_kib()?);
-        let (rate, reads) = random_reads(&ours, mib)?;
-        let kib = self.meter.download_kib()? - before;
-        self.kfs.remount()?;
-        self.sshfs.remount()?;
-        self.record_rates("read 4 KiB at random beyond the cache, 1/s", rate, random_reads(&theirs, mib)?.0);
-        self.costs.record("random read: time, raw round trips", 1e3 / rate / trip_ms);
-        self.costs.record("random read: KiB through Kafka", kib / f64::from(reads));
-        Ok(())
-    }
-
     fn first_sync(&mut self, name: &str) -> Result<()> {
         let (files, before) = (10 * self.args.files, self.meter.records()?);
         let ours = sync::first_of_kfs(&self.kfs.cluster, &format!("/{name}"), files)?;
@@ -343,16 +318,6 @@ fn read_rate(file: &Path, mib: usize) -> Result<f64> {
     Ok((mib << 20) as f64 / 1e6 / timed(|| through::read_file(file, mib, 1))?)
 }
 
-/// Returns reads per second, and their number.
-fn random_reads(file: &Path, mib: usize) -> Result<(f64, u32)> {
-    let (file, mut page, mut reads) = (File::open(file)?, [0; SMALL_BYTES], 0);
-    let read = |offset: u64| {
-        reads += 1;
-        file.read_exact_at(&mut page, offset)
-    };
-    Ok((at_random(mib, RANDOM_READS_FOR, read, || Ok(()))?, reads))
-}
-
 fn idle_percent() -> Result<f64> {
     let scratch = Scratch::new("dev");
     let mut command = Programs::install(&executable()?)?.command("kfs");
@@ -380,9 +345,10 @@ impl Meter<'_> {
         sh(self.kafka.dir(), script, &[])?.lines().map(|bytes| Ok(bytes.parse::<f64>()? / 1024.0)).sum()
     }
 
-    fn cpu_per_gib(&self, kfs: &Kfs, mib: usize, work: impl FnOnce() -> Result<f64>) -> Result<(f64, [f64; 3])> {
+    /// The work's result, and the CPU seconds per GiB of the broker, the server and the mount.
+    fn cpu_per_gib(&self, kfs: &mut Kfs, mib: usize, work: impl FnOnce() -> Result<f64>) -> Result<(f64, [f64; 3])> {
         let mount = kfs.mount.as_ref().context("kfs is not mounted")?;
-        let pids = [self.broker_pid, self.server_pid, mount.pid()];
+        let pids = [self.broker_pid, kfs.cluster.server().pid(), mount.pid()];
         let seconds = || pids.into_iter().map(cpu_seconds).collect::<Result<Vec<f64>>>();
         let (before, rate, after) = (seconds()?, work()?, seconds()?);
         Ok((rate, std::array::from_fn(|index| (after[index] - before[index]) * 1024.0 / mib as f64)))
