@@ -15,6 +15,7 @@ mod help;
 mod history;
 mod list;
 mod own_files;
+mod python;
 mod read;
 mod recover;
 mod remove;
@@ -109,6 +110,9 @@ enum Command {
 /// done, 1 failed with a reason on stderr, 2 wrong usage. `cli/failure.rs` has the detailed ones.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     if let Some(code) = server::cli::manuals::generate_if_requested(&args, &[command, crate::program::Args::command]) {
+        return code;
+    }
+    if let Some(code) = python::run_if_requested(&args) {
         return code;
     }
     let args = match parse(args).map_err(with_advice) {

@@ -46,7 +46,9 @@ mod warm;
 
 #[doc(inline)]
 pub use kfs_client::connect::Access;
-pub use library::{DirEntry, Error, ErrorKind, Event, Kfs, Metadata, Reader, Result, Version, Watcher, Writer};
+pub use library::{
+    DirEntry, Error, ErrorKind, Event, File, Kfs, Metadata, Reader, Result, Version, View, Watcher, Writer,
+};
 pub use proto::message::{Author, ChangeKind, FeedCursor, FileKind};
 #[doc(hidden)]
 pub use released::*;

@@ -3,25 +3,31 @@
 mod connection;
 mod error;
 mod exit;
+mod file;
 mod metadata;
 mod reader;
+mod view;
 mod watcher;
 mod writer;
 
 pub(crate) use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
+pub use file::File;
 pub use metadata::{DirEntry, Metadata, Version};
 pub use reader::Reader;
+pub use view::View;
 pub use watcher::{Event, Watcher};
 pub use writer::Writer;
 
 use connection::Connection;
+use indicatif::ProgressBar;
 use kfs_client::connect::Access;
+use kfs_engines::history::when::Moment;
 use kfs_engines::history::{is_internal, original, versions};
-use kfs_engines::remote::place::Place;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Entry, RemoteError, is_temporary, means_directory, names, umask};
-use kfs_engines::transfer::upload::Overwrite;
+use kfs_engines::transfer::attributes::remote_mode;
+use kfs_engines::transfer::upload::{Overwrite, Target};
 use kfs_engines::watch::Select;
 use kfs_sys::text::shown;
 use proto::Name;
@@ -29,8 +35,10 @@ use proto::message::{Delete, FeedCursor, FileKind, Op, Refusal};
 use std::ffi::OsStr;
 use std::fmt;
 use std::io::{Read, Write};
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 /// A login to one user's files and shares. Threads can share it, and their calls run concurrently.
 ///
@@ -56,40 +64,34 @@ impl Kfs {
     /// Dropping the handle and all its streams logs out too. Do either before the process exits: the exit waits up to
     /// 2 s for Kafka's threads, and one that still runs then can crash it.
     pub fn close(self) -> Result<()> {
-        self.connection.close()
+        self.log_out()
     }
 
     /// Describes a file or directory.
     pub fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
-        let path = path.as_ref().as_os_str();
-        self.connection.run(path, async |home| match home.open(path).await {
-            Err(RemoteError::OutsideShares { .. }) => Ok(Metadata::VIRTUAL_DIR),
-            entry => Ok(Metadata::of(&entry?.attr)),
-        })
+        self.view(None).metadata(path)
     }
 
     /// Lists a directory, sorted by name and without the temporary names of kfs.
     pub fn list(&self, path: impl AsRef<Path>) -> Result<Vec<DirEntry>> {
-        let path = path.as_ref().as_os_str();
-        let virtual_dir = |name: &[u8]| DirEntry::new(name, Metadata::VIRTUAL_DIR);
-        self.connection.run(path, async |home| {
-            let (names, dir) = (names(path)?, home.open(path).await);
-            if let Err(RemoteError::OutsideShares { .. }) = dir
-                && let Place::Directory(entries) = home.place(path, &names).await?
-            {
-                return Ok(entries.iter().map(|name| virtual_dir(name)).collect());
-            }
-            let dir = dir?;
-            anyhow::ensure!(dir.attr.kind == FileKind::Dir, SessionError::Refused(Refusal::NotDirectory));
-            let children = dir.children().await?.into_iter().filter(|(name, _)| !is_reserved(name));
-            let mut entries =
-                Vec::from_iter(children.map(|(name, child)| DirEntry::new(name.as_bytes(), Metadata::of(&child.attr))));
-            if names.is_empty() {
-                entries.extend(home.shares_entry().await?.map(|name| virtual_dir(name.as_bytes())));
-            }
-            entries.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(entries)
-        })
+        self.view(None).list(path)
+    }
+
+    /// Lists up to `max_depth` levels below a directory, with about one round trip per level. A directory comes before
+    /// its entries. The walk enters shares, but follows no other symlink.
+    pub fn walk(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
+        self.view(None).walk(path, max_depth)
+    }
+
+    /// Opens a file for reading ranges.
+    pub fn open_file(&self, path: impl AsRef<Path>) -> Result<File> {
+        self.view(None).open_file(path)
+    }
+
+    /// Reads ranges of many files at once; `0..u64::MAX` is a whole file. Ranges with the same path come from one
+    /// version. Each range has its own result, but an outage fails the whole call.
+    pub fn read_ranges(&self, ranges: &[(impl AsRef<Path>, Range<u64>)]) -> Result<Vec<Result<Vec<u8>>>> {
+        self.view(None).read_ranges(ranges)
     }
 
     /// Reads a whole file into memory.
@@ -129,6 +131,21 @@ impl Kfs {
         self.connection.run(path, async |home| {
             let tree = home.enter(path).await?;
             self.connection.namespace(&tree).durably(tree.mkdir(path, true, 0o777 & !umask())).await
+        })
+    }
+
+    /// Copies a file, and creates or replaces `to` atomically. The content stays on the server, unless the copy enters or
+    /// leaves a share. A new file gets the source's permissions less the umask.
+    pub fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
+        let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
+        let source = self.connection.run(from, async |home| Ok(home.open(from).await?))?;
+        reader::ensure_file(&source)?;
+        self.connection.run(to, async |home| {
+            let tree = home.enter(to).await?;
+            let target = writer::find_target(&tree, to, Overwrite::Always).await?;
+            let target = Target { mode: remote_mode(&source.attr) & !umask(), ..target };
+            let (namespace, progress) = (self.connection.namespace(&tree), ProgressBar::hidden());
+            namespace.durably(Box::pin(namespace.uploader.copy(&source, &target, &progress))).await
         })
     }
 
@@ -199,6 +216,12 @@ impl Kfs {
         Reader::start(&self.connection, Entry { tree, path: path.to_owned(), attr })
     }
 
+    /// The tree at a time, a version id or a snapshot, as the commands' `--at` takes them. A relative time counts from
+    /// this call. If history lacks that version, the view's calls fail with [`ErrorKind::Expired`].
+    pub fn at(&self, when: &str) -> View {
+        self.view(Some((when.to_owned(), SystemTime::now())))
+    }
+
     /// Reports every change at or below `path` after `since`, or from now on, like `kfs watch`.
     pub fn watch(&self, path: impl AsRef<Path>, since: Option<FeedCursor>) -> Result<Watcher> {
         Watcher::start(&self.connection, path.as_ref().as_os_str(), since, Select::All)
@@ -207,6 +230,15 @@ impl Kfs {
     /// Like [`Kfs::watch`], but reports only finished files, like `kfs watch --closed`.
     pub fn watch_closed(&self, path: impl AsRef<Path>, since: Option<FeedCursor>) -> Result<Watcher> {
         Watcher::start(&self.connection, path.as_ref().as_os_str(), since, Select::Finished)
+    }
+
+    /// The current tree, or that at WHEN as it was meant at the given time.
+    pub(crate) fn view(&self, at: Option<(String, SystemTime)>) -> View {
+        View { connection: Arc::clone(&self.connection), moment: at.map(|(when, now)| Moment::relative_to(when, now)) }
+    }
+
+    pub(crate) fn log_out(&self) -> Result<()> {
+        self.connection.close()
     }
 }
 

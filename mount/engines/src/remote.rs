@@ -28,6 +28,7 @@ pub use path::{
     moved_name, names, path_of,
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
+pub(crate) use tree::ExtentPage;
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::Usage;
 pub use walk::{VISITS_IN_FLIGHT, Visited, walk};

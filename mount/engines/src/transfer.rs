@@ -17,6 +17,7 @@ mod mirror;
 pub mod own_files;
 pub mod partial;
 mod put;
+pub mod ranges;
 mod run;
 pub mod scrub;
 mod stream;

@@ -79,6 +79,10 @@ impl Error {
 
     pub(super) fn from_engine_at(path: &OsStr, error: anyhow::Error) -> Error {
         match engine_kind(&error) {
+            // These come from `ensure_file`, which has named the path.
+            kind @ (ErrorKind::IsADirectory | ErrorKind::InvalidInput) if error.is::<Error>() => {
+                Error::new(kind, error)
+            }
             // Reword these errors, because the engines' messages name commands and flags.
             kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
             kind @ ErrorKind::CrossesShares => {

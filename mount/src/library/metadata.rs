@@ -21,6 +21,8 @@ pub struct Metadata {
     /// The permission bits.
     pub mode: u32,
     pub modified: SystemTime,
+    /// Changes with the content, and stays when the file is renamed. A copy has another id.
+    pub content_id: u128,
 }
 
 /// A name in a directory. A link to a share has the attributes of the share's root.
@@ -49,10 +51,13 @@ pub struct Version {
 impl Metadata {
     /// For `/Shared` and the entries that lead to a share.
     pub(super) const VIRTUAL_DIR: Metadata =
-        Metadata { kind: FileKind::Dir, size: 0, mode: 0o755, modified: SystemTime::UNIX_EPOCH };
+        Metadata { kind: FileKind::Dir, size: 0, mode: 0o755, modified: SystemTime::UNIX_EPOCH, content_id: 0 };
 
     pub(super) fn of(attr: &Attr) -> Metadata {
-        Metadata { kind: attr.kind, size: attr.size, mode: attr.mode, modified: system_time(attr.mtime) }
+        let version = rmp_serde::to_vec(&(attr.ino, attr.version, attr.size)).expect("numbers have an encoding");
+        let content_id =
+            u128::from_le_bytes(*blake3::hash(&version).as_bytes().first_chunk().expect("it has 32 bytes"));
+        Metadata { kind: attr.kind, size: attr.size, mode: attr.mode, modified: system_time(attr.mtime), content_id }
     }
 }
 

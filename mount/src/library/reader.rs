@@ -29,11 +29,7 @@ struct Sink(SyncSender<Bytes>);
 
 impl Reader {
     pub(super) fn start(connection: &Arc<Connection>, entry: Entry) -> Result<Reader> {
-        match entry.attr.kind {
-            FileKind::File => {}
-            FileKind::Dir => return Err(Error::at(&entry.path, ErrorKind::IsADirectory, "is a directory")),
-            _ => return Err(Error::at(&entry.path, ErrorKind::InvalidInput, "not a regular file")),
-        }
+        ensure_file(&entry)?;
         let ((sender, blocks), (cancel, cancelled)) = (sync_channel(1), oneshot::channel::<()>());
         let connection = Arc::clone(connection);
         let transfer = Transfer::start(move || {
@@ -45,6 +41,14 @@ impl Reader {
             })
         })?;
         Ok(Reader { current: Bytes::new(), blocks, _cancel: cancel, transfer })
+    }
+}
+
+pub(super) fn ensure_file(entry: &Entry) -> Result<()> {
+    match entry.attr.kind {
+        FileKind::File => Ok(()),
+        FileKind::Dir => Err(Error::at(&entry.path, ErrorKind::IsADirectory, "is a directory")),
+        _ => Err(Error::at(&entry.path, ErrorKind::InvalidInput, "not a regular file")),
     }
 }
 

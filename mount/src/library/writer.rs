@@ -105,7 +105,7 @@ impl fmt::Debug for Writer {
     }
 }
 
-async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite) -> anyhow::Result<Target> {
+pub(super) async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite) -> anyhow::Result<Target> {
     ensure!(!means_directory(path) && !tree.names(path)?.is_empty(), SessionError::Refused(Refusal::IsDirectory));
     let (dir, name) = tree.parent(path).await?;
     let inherit = match lookup(&tree.session, dir, &name).await? {

@@ -49,6 +49,12 @@ impl From<String> for Moment {
 }
 
 impl Moment {
+    /// Parses `text` as if the time were `now`, so that every process selects the same mark for it.
+    pub fn relative_to(text: String, now: std::time::SystemTime) -> Moment {
+        let zoned_now = || jiff::ZonedDateTime::try_from(now).unwrap_or_else(|_| jiff::ZonedDateTime::now());
+        Moment::parse(text, &DateTime::<Local>::from(now), zoned_now).fixed()
+    }
+
     pub async fn find(&self, session: &Session) -> Result<Option<Mark>, SessionError> {
         for when in self.readings() {
             let selector = self.selector(when);

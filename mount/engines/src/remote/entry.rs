@@ -4,7 +4,7 @@ use super::{RemoteError, Tree, child, is_moved, names, path_of, pipeline};
 use anyhow::ensure;
 use futures_util::{Stream, StreamExt, stream};
 use proto::Name;
-use proto::message::{Attr, FileKind};
+use proto::message::{Attr, FileKind, Op, View};
 use std::ffi::{OsStr, OsString};
 
 pub(super) const OPENS_IN_FLIGHT: usize = 64;
@@ -43,6 +43,13 @@ impl Entry {
         let mut entries = self.tree.entries(self.attr.ino).await?;
         entries.retain(|name, _| !is_moved(name.as_bytes()));
         pipeline(entries.into_iter().map(open)).await
+    }
+
+    /// The directory's entry with this name. A link to a share is not followed.
+    pub async fn child(&self, name: Name) -> Result<Entry, RemoteError> {
+        let path = child(&self.path, &name);
+        let attr = self.tree.entry(&path, Op::View(View::Lookup { dir: self.attr.ino, name })).await?;
+        Ok(Entry { tree: self.tree.clone(), path, attr })
     }
 
     pub fn is_dir(&self) -> bool {

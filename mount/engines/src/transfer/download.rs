@@ -24,7 +24,7 @@ use tokio::time::Instant;
 const MAX_CHUNK_DELAY: Duration = Duration::from_secs(1);
 const FIRST_WINDOW: usize = 4;
 /// Two chunks for each of the most connections.
-const MAX_WINDOW: usize = 32;
+pub(super) const MAX_WINDOW: usize = 32;
 
 /// One file's download. Each method reads one version and returns its attributes, or fails with [`Overwritten`].
 pub struct Download<'a> {
@@ -38,7 +38,7 @@ pub struct Download<'a> {
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0} changed during the download; try again when nothing writes to it, or use --at")]
-pub struct Overwritten(String);
+pub struct Overwritten(pub(super) String);
 
 #[derive(Debug, thiserror::Error)]
 #[error("the contents differ")]

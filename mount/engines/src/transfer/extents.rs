@@ -11,7 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
+pub(super) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
 /// Identifies an extent: equal ids mean equal bytes at the same offset. Synced folders store these ids.
 pub type ExtentId = serde_bytes::ByteArray<16>;

@@ -1,0 +1,76 @@
+//! `kfs serve-python`: the child process of the Python package in `mount/python`.
+//!
+//! Stdin is a socket on which Python passes one more socket for each call or open file. Each gets a thread, and all share
+//! one login. Closing such a socket cancels its work and discards its upload. The process ends with stdin or its parent.
+
+mod channel;
+mod requests;
+
+use crate::library::{Kfs, Result};
+use channel::Channel;
+use clap::Parser;
+use kfs_client::connect::Access;
+use rustix::io::Errno;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use std::ffi::OsString;
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::unix::process::parent_id;
+use std::process::ExitCode;
+use std::sync::{Arc, OnceLock, mpsc};
+use std::thread;
+use std::time::Duration;
+
+/// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
+const PROTOCOL: u32 = 1;
+/// A process that C code has forked from Python can keep stdin open, so the parent is checked too.
+const PARENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// After this, the session expires instead.
+const LOGOUT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Serves the Python package, which starts this command itself.
+#[derive(Parser)]
+struct Args {
+    #[arg(long)]
+    protocol: u32,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// Runs the command if `args` names it. It bypasses the main parser, which would offer it in completions.
+pub(super) fn run_if_requested(args: &[OsString]) -> Option<ExitCode> {
+    let args = Args::parse_from(args.get(1..).filter(|args| args.first().is_some_and(|name| name == "serve-python"))?);
+    Some(super::failure::conclude(run(args), false))
+}
+
+fn run(Args { protocol, access }: Args) -> anyhow::Result<()> {
+    anyhow::ensure!(protocol == PROTOCOL, "this program and the Python package differ in version; install one wheel");
+    let (parent, control) = (parent_id(), io::stdin());
+    set_socket_timeout(&control, Timeout::Recv, Some(PARENT_CHECK_INTERVAL))
+        .map_err(|_| anyhow::anyhow!("stdin is not a socket; only the Python package can start this command"))?;
+    // The first channel logs in, so that this thread can notice Python's exit meanwhile.
+    let login = Arc::new(OnceLock::<Result<Kfs>>::new());
+    while parent_id() == parent {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut passed = RecvAncillaryBuffer::new(&mut space);
+        match recvmsg(&control, &mut [IoSliceMut::new(&mut [0])], &mut passed, RecvFlags::CMSG_CLOEXEC) {
+            Ok(message) if message.bytes > 0 => {}
+            Err(Errno::AGAIN | Errno::INTR) => continue,
+            _ => break,
+        }
+        // Without a descriptor or a thread to spare, the socket closes, which Python reports.
+        let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = passed.drain().next() else { continue };
+        let Some(socket) = sockets.next() else { continue };
+        let (login, access) = (Arc::clone(&login), access.clone());
+        let _ = thread::Builder::new()
+            .name("kfs-python".to_owned())
+            .spawn(move || requests::serve(login.get_or_init(|| Kfs::connect(&access)), &Channel::new(socket.into())));
+    }
+    let (done, logout) = mpsc::channel();
+    thread::Builder::new().spawn(move || match login.get() {
+        Some(Ok(kfs)) => done.send(kfs.log_out()),
+        _ => Ok(()),
+    })?;
+    Ok(logout.recv_timeout(LOGOUT_TIMEOUT).unwrap_or(Ok(()))?)
+}

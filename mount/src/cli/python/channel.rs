@@ -1,0 +1,54 @@
+//! The frames on a socket to Python: two little-endian `u32` lengths, a JSON header and a payload.
+//!
+//! A request gets any number of frames with the key `part`, and then one with `done` or `error`.
+
+use rustix::net::{RecvFlags, recv};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+
+/// Enough for the paths of a million files.
+const MAX_REQUEST_BYTES: usize = 256 << 20;
+
+pub struct Channel(UnixStream);
+
+impl Channel {
+    pub fn new(socket: UnixStream) -> Channel {
+        Channel(socket)
+    }
+
+    pub fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Vec<u8>)> {
+        let mut lengths = [[0; 4]; 2];
+        (&self.0).read_exact(lengths.as_flattened_mut())?;
+        let [header, payload] = lengths.map(|length| u32::from_le_bytes(length) as usize);
+        if header.max(payload) > MAX_REQUEST_BYTES {
+            return Err(io::Error::other("the request is too large; pass fewer paths at once"));
+        }
+        let (mut header, mut payload) = (vec![0; header], vec![0; payload]);
+        (&self.0).read_exact(&mut header)?;
+        (&self.0).read_exact(&mut payload)?;
+        Ok((serde_json::from_slice(&header)?, payload))
+    }
+
+    pub fn send(&self, header: &Value, payload: &[u8]) -> io::Result<()> {
+        let header = header.to_string();
+        let lengths = [header.len(), payload.len()].map(|length| (length as u32).to_le_bytes());
+        (&self.0).write_all(&[lengths.as_flattened(), header.as_bytes()].concat())?;
+        (&self.0).write_all(payload)
+    }
+}
+
+/// Sends content as parts, until Python sends its next request. That cancels a read-ahead after a seek.
+impl Write for &Channel {
+    fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+        if recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
+            return Err(io::Error::other("the read was cancelled"));
+        }
+        self.send(&json!({ "part": null }), content).map(|()| content.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,197 @@
+//! Translates Python's requests into calls of [`Kfs`], and their results into JSON.
+
+use super::channel::Channel;
+use crate::cli::author;
+use crate::library::{Error, File, Kfs, Metadata, Result, Watcher, Writer};
+use proto::message::ChangeKind;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const ENTRIES_PER_PART: usize = 1000;
+
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+enum Request {
+    Info {
+        path: RemotePath,
+        at: At,
+    },
+    Walk {
+        path: RemotePath,
+        depth: Option<usize>,
+        at: At,
+    },
+    /// The bounds work as in a Python slice.
+    ReadRanges {
+        ranges: Vec<(RemotePath, i64, Option<i64>)>,
+        at: At,
+    },
+    Versions {
+        path: RemotePath,
+    },
+    Mkdir {
+        path: RemotePath,
+    },
+    Copy {
+        path: RemotePath,
+        to: RemotePath,
+    },
+    Rename {
+        path: RemotePath,
+        to: RemotePath,
+    },
+    Remove {
+        path: RemotePath,
+        recursive: bool,
+    },
+    Open {
+        path: RemotePath,
+        at: At,
+    },
+    Read {
+        start: u64,
+        end: u64,
+    },
+    Create {
+        path: RemotePath,
+        exclusive: bool,
+    },
+    Write,
+    Commit,
+    Watch {
+        path: RemotePath,
+        cursor: Option<String>,
+    },
+    Next {
+        wait_ms: u64,
+    },
+}
+
+/// WHEN, and the Unix time in microseconds that it is relative to.
+type At = Option<(String, u64)>;
+
+/// JSON has only Unicode, so each byte of a path travels as the character with that number.
+#[derive(Deserialize)]
+#[serde(from = "String")]
+struct RemotePath(PathBuf);
+
+/// What earlier requests on the channel have opened.
+enum Stream {
+    None,
+    File(Box<File>),
+    Writer(Writer),
+    Watcher(Box<Watcher>),
+}
+
+/// Answers requests until Python closes the channel.
+pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
+    let mut stream = Stream::None;
+    loop {
+        let (request, payload) = channel.receive()?;
+        let reply = match login {
+            Ok(kfs) => match answer(kfs, channel, &mut stream, request, &payload) {
+                Ok(result) => json!({ "done": result }),
+                Err(error) => json!({ "error": describe_error(&error) }),
+            },
+            Err(error) => json!({ "error": describe_error(error), "login_failed": true }),
+        };
+        channel.send(&reply, &[])?;
+    }
+}
+
+fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, payload: &[u8]) -> Result<Value> {
+    let view = |at: At| kfs.view(at.map(|(when, micros)| (when, UNIX_EPOCH + Duration::from_micros(micros))));
+    match (request, &mut *stream) {
+        (Request::Info { path, at }, _) => return Ok(describe(&path.0, &view(at).metadata(&path.0)?)),
+        (Request::Walk { path, depth, at }, _) => {
+            for entries in view(at).walk(path.0, depth.unwrap_or(usize::MAX))?.chunks(ENTRIES_PER_PART) {
+                let part = Value::from_iter(entries.iter().map(|(path, metadata)| describe(path, metadata)));
+                channel.send(&json!({ "part": part }), &[])?;
+            }
+        }
+        (Request::ReadRanges { ranges, at }, _) => {
+            let paths: Vec<&OsStr> = ranges.iter().map(|(path, ..)| path.0.as_os_str()).collect();
+            let range_of = |index: usize, size: u64| {
+                let (_, start, end) = ranges[index];
+                let offset = |bound: i64| u64::try_from(bound).unwrap_or(size.saturating_add_signed(bound));
+                offset(start)..end.map_or(size, offset)
+            };
+            view(at).stream_ranges(&paths, range_of, |index, piece| match piece {
+                Ok(content) => channel.send(&json!({ "part": [index, null] }), content),
+                Err(error) => channel.send(&json!({ "part": [index, describe_error(&error)] }), &[]),
+            })?;
+        }
+        (Request::Versions { path }, _) => {
+            return Ok(Value::from_iter(kfs.versions(path.0)?.iter().map(|version| {
+                let (info, author) = (describe(&version.path, &version.metadata), version.author.as_ref());
+                json!({ "id": version.id, "time": seconds(version.time), "info": info, "author": author::to_json(author) })
+            })));
+        }
+        (Request::Mkdir { path }, _) => kfs.create_dir_all(path.0)?,
+        (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
+        (Request::Rename { path, to }, _) => kfs.rename(path.0, to.0)?,
+        (Request::Remove { path, recursive: true }, _) => kfs.remove_all(path.0)?,
+        (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
+        (Request::Open { path, at }, _) => {
+            let file = view(at).open_file(&path.0)?;
+            let info = describe(&path.0, &file.metadata());
+            *stream = Stream::File(Box::new(file));
+            return Ok(info);
+        }
+        (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, channel)?,
+        (Request::Create { path, exclusive }, _) => {
+            *stream = Stream::Writer(if exclusive { kfs.create_new(path.0) } else { kfs.create(path.0) }?);
+        }
+        (Request::Write, Stream::Writer(writer)) => writer.write_all(payload)?,
+        (Request::Commit, Stream::Writer(_)) => {
+            if let Stream::Writer(mut writer) = std::mem::replace(stream, Stream::None) {
+                writer.write_all(payload)?;
+                writer.commit()?;
+            }
+        }
+        (Request::Watch { path, cursor }, _) => {
+            let cursor = cursor.map(|text| text.parse()).transpose().map_err(io::Error::other::<&str>)?;
+            let watcher = kfs.watch_closed(path.0, cursor)?;
+            let cursor = watcher.cursor().to_string();
+            *stream = Stream::Watcher(Box::new(watcher));
+            return Ok(cursor.into());
+        }
+        (Request::Next { wait_ms }, Stream::Watcher(watcher)) => {
+            let event = watcher.recv_timeout(Duration::from_millis(wait_ms))?.map(|event| {
+                let (author, is_rescan) = (author::to_json(event.author.as_ref()), event.kind == ChangeKind::Rescan);
+                json!({ "path": encode(&event.path), "time": seconds(event.time), "author": author, "rescan": is_rescan })
+            });
+            return Ok(json!({ "event": event, "cursor": watcher.cursor().to_string() }));
+        }
+        _ => return Err(io::Error::other("the file is not open for this call; open it again").into()),
+    }
+    Ok(Value::Null)
+}
+
+fn describe(path: &Path, metadata: &Metadata) -> Value {
+    let Metadata { kind, size, mode, modified, content_id } = metadata;
+    json!([encode(path), kind, size, mode, seconds(*modified), format!("{content_id:032x}")])
+}
+
+fn describe_error(error: &Error) -> Value {
+    json!([format!("{:?}", error.kind()), error.to_string()])
+}
+
+fn seconds(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH).map_or_else(|before| -before.duration().as_secs_f64(), |after| after.as_secs_f64())
+}
+
+fn encode(path: &Path) -> String {
+    path.as_os_str().as_bytes().iter().copied().map(char::from).collect()
+}
+
+impl From<String> for RemotePath {
+    fn from(text: String) -> RemotePath {
+        RemotePath(OsString::from_vec(text.chars().map(|character| character as u8).collect()).into())
+    }
+}

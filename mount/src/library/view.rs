@@ -1,0 +1,236 @@
+//! The calls that read the tree, as it is now or as it was.
+
+use super::connection::Connection;
+use super::file::{File, pin};
+use super::{DirEntry, Error, ErrorKind, Metadata, Result, engine_kind, is_reserved};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use kfs_engines::history::past;
+use kfs_engines::history::when::Moment;
+use kfs_engines::remote::place::Place;
+use kfs_engines::remote::session::SessionError;
+use kfs_engines::remote::{
+    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, is_connection_failure, join, names, path_of, walk,
+};
+use kfs_engines::report::Silent;
+use kfs_engines::transfer::flow::{Flow, Rate};
+use kfs_engines::transfer::ranges::PinnedFile;
+use proto::message::{FileKind, Refusal};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// The tree as it was, from [`Kfs::at`](super::Kfs::at). Its calls work like those of the handle.
+///
+/// A path may lead into a share. In the listing of a parent, though, the link to a share is only a symlink.
+#[derive(Clone)]
+pub struct View {
+    pub(super) connection: Arc<Connection>,
+    /// `None` for the current tree.
+    pub(super) moment: Option<Moment>,
+}
+
+/// An entry of a listing. A virtual directory has no inode.
+type Child = (DirEntry, Option<Entry>);
+/// The directories that hold a batch of files. `None` for one that cannot be opened.
+type Parents = BTreeMap<OsString, OnceCell<Option<Entry>>>;
+
+impl View {
+    /// See [`Kfs::metadata`](super::Kfs::metadata).
+    pub fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| match self.open(home, path).await {
+            Err(error) if is_virtual(&error) => Ok(Metadata::VIRTUAL_DIR),
+            entry => Ok(Metadata::of(&entry?.attr)),
+        })
+    }
+
+    /// See [`Kfs::list`](super::Kfs::list).
+    pub fn list(&self, path: impl AsRef<Path>) -> Result<Vec<DirEntry>> {
+        let path = path.as_ref().as_os_str();
+        let children = self.connection.run(path, async |home| self.children(home, path, None).await)?;
+        Ok(children.into_iter().map(|(listed, _)| listed).collect())
+    }
+
+    /// See [`Kfs::walk`](super::Kfs::walk).
+    pub fn walk(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
+        let (top, mut found) = (path.as_ref().as_os_str(), Vec::new());
+        self.connection.run(top, async |home| {
+            let visit = |(path, dir, depth): (OsString, Option<Entry>, usize)| async move {
+                let children = match self.children(home, &path, dir).await {
+                    // It was removed during the walk.
+                    Err(error) if depth > 1 && engine_kind(&error) == ErrorKind::NotFound => Vec::new(),
+                    children => children?,
+                };
+                let (mut listed, mut dirs) = (Vec::new(), Vec::new());
+                for (DirEntry { name, metadata }, entry) in children {
+                    let path = join(&path, &name);
+                    if metadata.kind == FileKind::Dir && depth < max_depth {
+                        dirs.push((path.clone(), entry, depth + 1));
+                    }
+                    listed.push((PathBuf::from(path), metadata));
+                }
+                anyhow::Ok(Visited { output: Some(listed), children: dirs })
+            };
+            let roots = Vec::from_iter((max_depth > 0).then(|| (top.to_owned(), None, 1)));
+            let add = |listed: Vec<(PathBuf, Metadata)>| {
+                found.extend(listed);
+                Ok(())
+            };
+            walk(roots, &ProgressBar::hidden(), visit, add).await
+        })?;
+        Ok(found)
+    }
+
+    /// See [`Kfs::open_file`](super::Kfs::open_file).
+    pub fn open_file(&self, path: impl AsRef<Path>) -> Result<File> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| {
+            let pinned = self.open_pinned(home, path, self.open(home, path).await?).await?;
+            Ok(File::new(&self.connection, pinned))
+        })
+    }
+
+    /// See [`Kfs::read_ranges`](super::Kfs::read_ranges).
+    pub fn read_ranges(&self, ranges: &[(impl AsRef<Path>, Range<u64>)]) -> Result<Vec<Result<Vec<u8>>>> {
+        let paths = Vec::from_iter(ranges.iter().map(|(path, _)| path.as_ref().as_os_str()));
+        let mut results = vec![Ok(Vec::new()); ranges.len()];
+        let collect = |index: usize, piece: Result<&[u8]>| {
+            match (piece, &mut results[index]) {
+                (Ok(piece), Ok(content)) => content.extend_from_slice(piece),
+                (piece, result) => *result = piece.map(<[u8]>::to_vec),
+            }
+            Ok(())
+        };
+        self.stream_ranges(&paths, |index, _| ranges[index].1.clone(), collect)?;
+        Ok(results)
+    }
+
+    /// Reads the range that `range_of` gives for each index of `paths` and that file's size. `sink` gets each range's
+    /// pieces in order, and nothing after an error. An outage or a failure of `sink` ends all reads.
+    pub(crate) fn stream_ranges(
+        &self,
+        paths: &[&OsStr],
+        range_of: impl Fn(usize, u64) -> Range<u64>,
+        sink: impl FnMut(usize, Result<&[u8]>) -> std::io::Result<()>,
+    ) -> Result<()> {
+        let Some(first) = paths.first() else { return Ok(()) };
+        let mut files = BTreeMap::<&OsStr, Vec<usize>>::new();
+        paths.iter().enumerate().for_each(|(index, path)| files.entry(*path).or_default().push(index));
+        let parents = Parents::from_iter(files.keys().filter_map(|path| Some((split(path)?.0, OnceCell::new()))));
+        let (sink, flow) = (RefCell::new(sink), Flow::new(Rate::default()));
+        let fail = |path: &OsStr, indices: &[usize], error: anyhow::Error| -> anyhow::Result<()> {
+            if is_connection_failure(&error) || error.is::<std::io::Error>() {
+                return Err(error);
+            }
+            let error = Error::from_engine_at(path, error);
+            Ok(indices.iter().try_for_each(|index| sink.borrow_mut()(*index, Err(error.clone())))?)
+        };
+        self.connection.run(first, async |home| {
+            let read_file = async |(path, indices): (&OsStr, Vec<usize>)| {
+                let open = async { self.open_pinned(home, path, self.open_child(home, &parents, path).await?).await };
+                let file = match open.await {
+                    Ok(file) => file,
+                    Err(error) => return fail(path, &indices, error),
+                };
+                let read = async |index: usize| {
+                    let range = range_of(index, file.entry().attr.size);
+                    let result = file.read(range, &flow, |piece| Ok(sink.borrow_mut()(index, Ok(piece))?)).await;
+                    result.or_else(|error| fail(path, &[index], error))
+                };
+                stream::iter(indices).map(&read).buffer_unordered(VISITS_IN_FLIGHT).try_collect::<()>().await
+            };
+            stream::iter(files).map(&read_file).buffer_unordered(VISITS_IN_FLIGHT).try_collect::<()>().await
+        })
+    }
+
+    async fn open(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+        let Some(moment) = &self.moment else { return Ok(home.open(path).await?) };
+        match Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await {
+            // The engine has only a message for a version that it cannot find.
+            Err(error) if engine_kind(&error) == ErrorKind::Other => Err(Error::new(ErrorKind::Expired, error).into()),
+            tree => Ok(tree?.open(path).await?),
+        }
+    }
+
+    /// Opens a path with one lookup in its parent, which the whole batch resolves once.
+    async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
+        if let Some((dir, name)) = split(path) {
+            let open_dir = || async {
+                match self.open(home, &dir).await {
+                    Err(error) if is_connection_failure(&error) => Err(error),
+                    dir => Ok(dir.ok()),
+                }
+            };
+            if let Some(dir) = parents[&dir].get_or_try_init(open_dir).await? {
+                match dir.child(name).await {
+                    Ok(entry) if entry.attr.kind == FileKind::File => return Ok(entry),
+                    Err(error @ RemoteError::Failed { .. }) => return Err(error.into()),
+                    // It may be a link to a share, or have had another name in the past.
+                    _ => {}
+                }
+            }
+        }
+        self.open(home, path).await
+    }
+
+    /// Opens the path again if its file was replaced since the lookup.
+    async fn open_pinned(&self, home: &Tree, path: &OsStr, mut entry: Entry) -> anyhow::Result<PinnedFile> {
+        const RETRIES: usize = 3;
+        for _ in 0..RETRIES {
+            match pin(entry).await {
+                Err(error) if engine_kind(&error) == ErrorKind::Changed => entry = self.open(home, path).await?,
+                file => return file,
+            }
+        }
+        pin(entry).await
+    }
+
+    /// Lists the directory at `path`, which `dir` may have opened already.
+    async fn children(&self, home: &Tree, path: &OsStr, dir: Option<Entry>) -> anyhow::Result<Vec<Child>> {
+        let virtual_dir = |name: &[u8]| (DirEntry::new(name, Metadata::VIRTUAL_DIR), None);
+        let names = names(path)?;
+        let dir = match dir {
+            Some(dir) => Ok(dir),
+            None => self.open(home, path).await,
+        };
+        if dir.as_ref().is_err_and(is_virtual)
+            && let Place::Directory(entries) = home.place(path, &names).await?
+        {
+            return Ok(entries.iter().map(|name| virtual_dir(name)).collect());
+        }
+        let dir = dir?;
+        anyhow::ensure!(dir.is_dir(), SessionError::Refused(Refusal::NotDirectory));
+        let visible = dir.children().await?.into_iter().filter(|(name, _)| !is_reserved(name));
+        let mut children = Vec::from_iter(
+            visible.map(|(name, child)| (DirEntry::new(name.as_bytes(), Metadata::of(&child.attr)), Some(child))),
+        );
+        if names.is_empty() && self.moment.is_none() {
+            children.extend(home.shares_entry().await?.map(|name| virtual_dir(name.as_bytes())));
+        }
+        children.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+        Ok(children)
+    }
+}
+
+impl fmt::Debug for View {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("View").field("moment", &self.moment).finish_non_exhaustive()
+    }
+}
+
+/// Whether the path is `/Shared` or an owner in it.
+fn is_virtual(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
+}
+
+/// The parent and the last name. `None` for the root or an invalid path.
+fn split(path: &OsStr) -> Option<(OsString, proto::Name)> {
+    let mut names = names(path).ok()?;
+    names.pop().map(|name| (path_of(&names), name))
+}
