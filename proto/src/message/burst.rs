@@ -17,6 +17,9 @@ pub enum Burst {
     /// Modifier of a directory's `Getattr`: invalidates other sessions' leases, delegates the directory and starts a time
     /// slice, during which other bursts do not recall it. Fails with `Conflict` if the directory has to stay shared.
     /// The returned attributes must not be cached.
+    ///
+    /// From machine version 6, it also delegates the attributes of a file with links in several directories, without a
+    /// time slice.
     Acquire,
     /// Ends the time slice. The delegation stays unless a request waits for it.
     Yield {

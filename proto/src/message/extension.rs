@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Envelope {
-    /// Decides ordering, retries and queueing. It must be neither `local` nor a session operation.
+    /// Decides ordering, retries and queueing. It must not be a session operation, nor `local` except with
+    /// [`Extension::Reserved`].
     pub request: Request,
     pub extension: Extension,
 }
@@ -30,7 +31,8 @@ impl Envelope {
 
 /// Either a call, which wraps [`Extension::CARRIER`] and returns a [`Response`], or a modifier of the wrapped operation.
 ///
-/// The server executes a resent call again, so calls are idempotent. Clients never journal an extension.
+/// The server executes a resent call again, so calls are idempotent. Clients journal no extension but
+/// [`Extension::Reserved`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Extension {
@@ -72,6 +74,9 @@ pub enum Extension {
     /// Modifier, from machine version 5: a create starts a restore of the inode `ino` at `mark`, and continues its file.
     /// The client supplies content and attributes.
     Continue { mark: Mark, ino: Ino },
+    /// Modifier, from machine version 6: the session has reserved quota for the whole length of a clone, which spends
+    /// it as a write does. [`Extension::CARRIER`] is unaffected, and so shows whether the server supports this.
+    Reserved,
 }
 
 impl Extension {

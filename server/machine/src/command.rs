@@ -50,6 +50,7 @@ pub enum Modifier {
     RelocateFile { pass: CopyPass, content: Box<InitialContent>, atime: Time },
     RelocateCommit(CopyPass),
     RelocateDiscard,
+    Reserved,
     Restore { mark: Mark, ino: Ino },
     Tmpfile,
     Whiteout { uid: Owner, gid: Owner },
@@ -213,7 +214,7 @@ impl DecodedRequest {
         }
         let Request { op, acked, time, local, then, seen, done_in } = request;
         let command = Command::from_wire(op, extension)?;
-        if local && !matches!(command, Command::Op(_, None)) {
+        if local && !matches!(command, Command::Op(_, None | Some(Modifier::Reserved))) {
             return Err(Refusal::Invalid);
         }
         Ok(DecodedRequest { command, acked, time, local, then, seen, done_in })
@@ -249,6 +250,7 @@ impl Command {
             }
             Extension::Relocate(Relocate::Commit(pass)) => Modifier::RelocateCommit(pass),
             Extension::Relocate(Relocate::Discard) => Modifier::RelocateDiscard,
+            Extension::Reserved => Modifier::Reserved,
             Extension::Restore { mark, ino } => Modifier::Restore { mark, ino },
             Extension::Tmpfile => Modifier::Tmpfile,
             Extension::Whiteout { uid, gid } => Modifier::Whiteout { uid, gid },
@@ -305,6 +307,7 @@ impl Modifier {
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
                 matches!(op, Op::Upload(_) | Op::Delete(_))
             }
+            Modifier::Reserved => matches!(op, Op::Upload(Upload::Clone { .. })) || *op == Extension::CARRIER,
             Modifier::Tmpfile => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
             Modifier::Whiteout { .. } => matches!(op, Op::Upload(Upload::Rename { .. })),
         }
@@ -324,6 +327,7 @@ impl Modifier {
             }
             Modifier::RelocateCommit(pass) => Extension::Relocate(Relocate::Commit(pass)),
             Modifier::RelocateDiscard => Extension::Relocate(Relocate::Discard),
+            Modifier::Reserved => Extension::Reserved,
             Modifier::Restore { mark, ino } => Extension::Restore { mark, ino },
             Modifier::Tmpfile => Extension::Tmpfile,
             Modifier::Whiteout { uid, gid } => Extension::Whiteout { uid, gid },

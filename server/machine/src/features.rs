@@ -6,7 +6,7 @@
 use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
-pub const MACHINE_VERSION: u32 = 5;
+pub const MACHINE_VERSION: u32 = 6;
 
 /// The highest version that a machine accepts. Upgrade tests get one extra version, which only chains hashes
 /// differently.
@@ -90,6 +90,10 @@ pub enum Feature {
     FileIdentity,
     /// History records jumps of the brokers' clock.
     ClockJumps,
+    /// A clone can spend a quota reservation.
+    ReservedClones,
+    /// A session can acquire the delegation of a file with links in several directories.
+    AcquiredFiles,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -126,6 +130,7 @@ impl Feature {
             Self::FeedDetails => 4,
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
+            Self::ReservedClones | Self::AcquiredFiles => 6,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
@@ -151,6 +156,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Content(_) => Feature::InitialContent.since(),
         Extension::Restore { .. } => Feature::RestoredFiles.since(),
         Extension::Continue { .. } => Feature::FileIdentity.since(),
+        Extension::Reserved => Feature::ReservedClones.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         _ => Feature::Extensions.since(),
     };

@@ -8,12 +8,13 @@
 //! * A user's home and shares have one quota. Each stores a copy, and their reservations are kept under the home.
 //! * While the active server's disk is full, every quota counts as zero. Reads, removals and reserved changes still work.
 
+use super::command::{ClientRequest, Modifier};
 use super::files::OpenFiles;
 use super::queue::Queue;
 use super::rows::{Allowance, NamespaceRow, RequestContext, Rows, Transaction, namespace_key, reserved_amount};
 use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
-use proto::message::{Op, Outcome, PerResource, Quota, Refusal, Resource};
+use proto::message::{Op, Outcome, PerResource, Quota, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 use proto::{NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,16 +119,10 @@ impl Quotas {
         })
     }
 
-    /// Deducts these changes from their session's reservation. The client has deducted them when it sent them.
-    pub fn spend<'a>(
-        &mut self,
-        ctx: &RequestContext,
-        sessions: &Sessions,
-        id: SessionId,
-        ops: impl Iterator<Item = &'a Op>,
-    ) {
+    /// Deducts a request's changes from their session's reservation. The client has deducted them when it sent them.
+    pub fn spend(&mut self, ctx: &RequestContext, sessions: &Sessions, id: SessionId, request: &ClientRequest) {
         let mut allowance = ctx.allowance;
-        ops.for_each(|op| allowance.spend(op));
+        allowance.spend(claims(request));
         for of in Resource::ALL {
             if allowance.own[of] < ctx.allowance.own[of] {
                 self.set_reservation(sessions, ctx.namespace, id, of, allowance.own[of]);
@@ -350,8 +345,17 @@ fn quota_namespace(sessions: &Sessions, id: SessionId, namespace: NamespaceId) -
 
 /// The amount reserved for a session's queued changes.
 fn waiting_reserved(queue: &Queue, id: SessionId, of: Resource) -> u64 {
-    let claims = queue.waiting_changes(id).filter_map(reserved_amount).filter(|(resource, _)| *resource == of);
-    claims.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))
+    let waiting = queue.waiting_changes(id).flat_map(claims).filter(|(resource, _)| *resource == of);
+    waiting.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))
+}
+
+/// The amounts that a request claims to have reserved.
+fn claims(request: &ClientRequest) -> impl Iterator<Item = (Resource, u64)> {
+    let cloned = match (request.op(), request.modifier()) {
+        (Some(Op::Upload(Upload::Clone { from, .. })), Some(Modifier::Reserved)) => Some((Resource::Bytes, from.len)),
+        _ => None,
+    };
+    request.ops().filter_map(reserved_amount).chain(cloned)
 }
 
 fn announce_limit(txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {

@@ -6,7 +6,7 @@ use crate::accounts::Relocations;
 use crate::clients::Clients;
 use crate::command::{ClientRequest, Command, Modifier, OpResult, respond};
 use crate::features::Feature;
-use crate::rows::Transaction;
+use crate::rows::{Transaction, reserved_amount};
 use crate::sessions::{ReplyTo, Sessions};
 use crate::transfers;
 use crate::tree::{self, Others};
@@ -199,7 +199,7 @@ impl Machine {
         self.clients.sessions.notify_accessed(txn, id);
         tree::settle_usage(txn);
         txn.ctx.at = first;
-        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request.ops());
+        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request);
     }
 }
 
@@ -238,7 +238,7 @@ fn perform_all(
         if !planted(Bug::ChangesUnsettled) {
             tree::settle_usage(txn);
         }
-        txn.ctx.allowance.spend(before);
+        txn.ctx.allowance.spend(reserved_amount(before));
         txn.ctx.at.index += 1;
         (txn.ctx.time, txn.ctx.request_at) = (later.time, request_at.of_change(number));
         txn.ctx.payload = later.payload.clone();

@@ -5,6 +5,7 @@
 
 use super::Queue;
 use crate::command::ClientRequest;
+use crate::features::Feature;
 use crate::rows::Transaction;
 use crate::sessions::{Acceptance, Sessions};
 use proto::message::{Burst, FileKind, Lease, Op, Outcome, Refusal, Upload};
@@ -55,8 +56,8 @@ impl Bursts {
         Ok(Outcome::Done)
     }
 
-    /// Completes a [`Burst::Acquire`] that no other session's delegation blocks, and starts its time slice in the
-    /// directory.
+    /// Completes a [`Burst::Acquire`] that no other session's delegation blocks. In a directory, it starts a time
+    /// slice.
     pub fn acquire(
         &mut self,
         txn: &mut Transaction,
@@ -64,28 +65,33 @@ impl Bursts {
         queue: &Queue,
         found: Outcome,
     ) -> Result<Outcome, Refusal> {
-        let dir = match &found {
-            Outcome::Entry(attr) if attr.kind == FileKind::Dir => attr.ino,
+        let (ino, lease) = match &found {
+            Outcome::Entry(attr) if attr.kind == FileKind::Dir => (attr.ino, Lease::Dir(attr.ino)),
+            Outcome::Entry(attr) if attr.parent.is_none() && attr.nlink > 0 && txn.ctx.has(Feature::AcquiredFiles) => {
+                (attr.ino, Lease::Inode(attr.ino))
+            }
             _ => return Err(Refusal::NotDirectory),
         };
-        let (id, lease) = (txn.ctx.by, Lease::Dir(dir));
+        let (id, is_dir) = (txn.ctx.by, lease == Lease::Dir(ino));
         let delegations = &sessions.live()[&id].delegations;
         let is_eligible =
             delegations.is_supported && delegations.acceptance == Acceptance::All && delegations.end_deadline.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
         let is_awaited = queue.waiting().values().any(|waiting| {
-            let needs_dir = waiting.leases.contains(&lease) || waiting.names().any(|named| named == dir);
-            needs_dir && !waiting.change.as_ref().is_some_and(ClientRequest::is_acquire)
+            let needs_it = waiting.leases.contains(&lease) || waiting.names().any(|named| named == ino);
+            needs_it && !waiting.change.as_ref().is_some_and(ClientRequest::is_acquire)
         });
         let is_grantable = txn.results.grants.contains(&lease) && sessions.may_lease(txn.ctx.now, id, lease);
-        if !is_eligible || !is_grantable || is_awaited || !self.may_start_slice(dir) {
+        if !is_eligible || !is_grantable || is_awaited || is_dir && !self.may_start_slice(ino) {
             return Err(Refusal::Conflict);
         }
-        self.renew(id, dir, txn.ctx.now);
+        if is_dir {
+            self.renew(id, ino, txn.ctx.now);
+        }
         // Acquiring again does not prolong a slice.
         if sessions.delegated().holder(&lease).is_none() {
-            self.slices.insert(dir, (id, txn.ctx.now.plus_ms(SLICE_MS)));
-            // As after a change, every reply that shows the directory waits until the other leases are gone.
+            self.slices.extend(is_dir.then_some((ino, (id, txn.ctx.now.plus_ms(SLICE_MS)))));
+            // As after a change, every reply that shows the inode waits until the other leases are gone.
             txn.results.changes.push(lease);
             txn.results.created_locally.push(lease);
         }

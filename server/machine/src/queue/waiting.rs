@@ -124,10 +124,8 @@ impl Queue {
     }
 
     /// The operations of a session's queued changes.
-    pub fn waiting_changes(&self, id: SessionId) -> impl Iterator<Item = &Op> + '_ {
-        self.waiting_of(id)
-            .filter_map(|order| self.state.waiting.get(&order)?.change.as_ref())
-            .flat_map(ClientRequest::ops)
+    pub fn waiting_changes(&self, id: SessionId) -> impl Iterator<Item = &ClientRequest> + '_ {
+        self.waiting_of(id).filter_map(|order| self.state.waiting.get(&order)?.change.as_ref())
     }
 
     /// Whether the frame at `at` holds a queued change, whose inline content is not stored yet.

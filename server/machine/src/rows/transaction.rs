@@ -296,12 +296,13 @@ impl Default for Results {
 }
 
 impl Allowance {
-    /// Deducts a change from the reservation, whether it succeeded or was refused.
-    pub fn spend(&mut self, op: &Op) {
-        let Some((of, amount)) = reserved_amount(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
-        let amount = amount.min(self.own[of]);
-        self.own[of] -= amount;
-        self.all[of] = self.all[of].saturating_sub(amount);
+    /// Deducts the amounts that changes claim from the reservation, whether they succeeded or were refused.
+    pub fn spend(&mut self, claims: impl IntoIterator<Item = (Resource, u64)>) {
+        for (of, amount) in claims.into_iter().filter(|_| !planted(Bug::ReserveNotSpent)) {
+            let amount = amount.min(self.own[of]);
+            self.own[of] -= amount;
+            self.all[of] = self.all[of].saturating_sub(amount);
+        }
     }
 }
 

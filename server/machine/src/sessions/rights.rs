@@ -238,6 +238,7 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         | Modifier::Checked(_)
         | Modifier::Content(_)
         | Modifier::Continue { .. }
+        | Modifier::Reserved
         | Modifier::Restore { .. }
         | Modifier::Tmpfile
         | Modifier::Whiteout { .. } => Role::Writer,

@@ -4,7 +4,7 @@ mod xattrs;
 
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
-use proto::message::{Quota, Resource, XattrHow};
+use proto::message::{Extension, Quota, Resource, XattrHow};
 
 fn set(world: &mut World, bytes: Option<u64>, inodes: Option<u64>) -> Vec<Effect> {
     let decision = Position { epoch: Epoch(1), partition: 0, offset: world.log.len() as u64, index: 0 };
@@ -82,6 +82,31 @@ fn a_reservation_is_exclusive_and_is_spent_by_its_write() {
     assert_eq!(used(&mut world, &mut a), (100, 70));
     world.assert_replayable();
     super::audit::audit(&world);
+}
+
+#[test]
+fn a_clone_spends_a_reservation_from_version_6_even_if_the_quota_is_lowered() {
+    let (mut world, mut a) = limited(100);
+    let (from, to) = (world.mkfile(&mut a, ROOT, "a"), world.mkfile(&mut a, ROOT, "b"));
+    world.call_with(&mut a, put(from, 0, 30, false), b"abcd").expect("fits");
+    assert_eq!(reserved(world.call(&mut a, reserve(0, 50))), (50, false));
+    let from = proto::message::Range { ino: from, offset: 0, len: 30 };
+    let clone = |to_offset| Op::Upload(Upload::Clone { from, to, to_offset });
+    world.server_record(ServerRecord::Version { version: 5 });
+    for op in [Extension::CARRIER, clone(0)] {
+        assert_eq!(world.call_extended(&mut a, op, Extension::Reserved), Err(Refusal::NotUnderstood));
+    }
+    world.server_record(ServerRecord::Version { version: 6 });
+    world.call_extended(&mut a, Extension::CARRIER, Extension::Reserved).expect("is supported");
+    assert_eq!(world.call_extended(&mut a, truncate(to, 1), Extension::Reserved), Err(Refusal::Invalid));
+    assert_eq!(world.call(&mut a, clone(0)), Err(Refusal::QuotaExceeded), "a plain clone needs free quota");
+
+    set(&mut world, Some(10), None);
+    world.call_extended(&mut a, clone(0), Extension::Reserved).expect("was reserved");
+    assert_eq!(world.machine.activity().reserved_bytes, 20);
+    assert_eq!(world.call_extended(&mut a, clone(30), Extension::Reserved), Err(Refusal::QuotaExceeded));
+    assert_eq!(used(&mut world, &mut a), (10, 60));
+    world.assert_replayable();
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
-use super::{copies, initial_content, inode_ranges, restore, space, upload};
+use super::{copies, initial_content, inode_ranges, restore, space, upload, write};
 use crate::command::{ClientRequest, Modifier};
 use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
@@ -24,6 +24,9 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
         }
         (Some(Modifier::Continue { mark, ino }), Upload::Create { dir, name, new }) => {
             restore::create_successor(txn, *dir, name, new, mark, *ino)
+        }
+        (Some(Modifier::Reserved), Upload::Clone { from, to, to_offset }) => {
+            write::clone_range(txn, *from, *to, *to_offset, true)
         }
         (Some(Modifier::Tmpfile), Upload::Create { dir, new, .. }) => tmpfile(txn, *dir, new),
         (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => upload::link(txn, *ino, *dir, name, true),

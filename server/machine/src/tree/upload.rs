@@ -35,7 +35,7 @@ pub(super) fn upload(txn: &mut Transaction, upload: &Upload) -> Result<Outcome, 
         Upload::Merge { ino, piece, of } => write::merge(txn, *ino, piece, of),
         Upload::Accessed { inodes } => accessed::accessed(txn, inodes),
         Upload::Fallocate { ino, offset, len, how } => write::fallocate(txn, *ino, *offset, *len, *how),
-        Upload::Clone { from, to, to_offset } => write::clone_range(txn, *from, *to, *to_offset),
+        Upload::Clone { from, to, to_offset } => write::clone_range(txn, *from, *to, *to_offset, false),
     }
 }
 

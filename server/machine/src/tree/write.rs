@@ -116,7 +116,13 @@ pub(super) fn fallocate(
 }
 
 /// Copies a range within or between files by referencing the same chunks.
-pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset: u64) -> Result<Outcome, Refusal> {
+pub(super) fn clone_range(
+    txn: &mut Transaction,
+    from: Range,
+    to: Ino,
+    to_offset: u64,
+    reserved: bool,
+) -> Result<Outcome, Refusal> {
     if from.ino.namespace() != to.namespace() {
         return Err(Refusal::CrossNamespace);
     }
@@ -137,7 +143,7 @@ pub(super) fn clone_range(txn: &mut Transaction, from: Range, to: Ino, to_offset
 
     let ends = |extent: &ExtentRow| (extent.offset.max(from.offset), extent.end().min(from_end));
     let adds = extents.iter().map(ends).map(|(start, stop)| stop - start).sum();
-    space::check_space(txn, Resource::Bytes, adds, false, |txn| {
+    space::check_space(txn, Resource::Bytes, adds, reserved, |txn| {
         txn.rows.covered(old.content(), to_offset, end).min(adds)
     })?;
 

@@ -77,6 +77,26 @@ fn acquiring_waits_until_other_leases_are_gone() {
 }
 
 #[test]
+fn a_file_linked_in_two_directories_is_acquired_from_version_6() {
+    let mut world = World::new();
+    world.server_record(ServerRecord::Version { version: 5 });
+    let (mut linker, mut reader) = (world.open(DELEGABLE), world.open(1));
+    let (file, dir) = (world.mkfile(&mut reader, ROOT, "f"), world.mkdir(&mut reader, ROOT, "d"));
+    world.entry(&mut reader, link(file, dir, "g"));
+    let (getattr, acquire) = (Op::View(View::Getattr { ino: file }), Extension::Burst(Burst::Acquire));
+    assert_eq!(world.call_extended(&mut linker, getattr.clone(), acquire.clone()), Err(Refusal::NotDirectory));
+    assert_eq!(world.delegated_to(&linker), []);
+
+    world.server_record(ServerRecord::Version { version: 6 });
+    let (effects, lease) = (world.send_extended(&mut linker, getattr, acquire), Lease::Inode(file));
+    assert_eq!((recalls(&effects, &reader), reply_of(&effects, &linker)), (vec![(1, vec![lease])], None));
+    assert_eq!(reply_of(&world.send(&mut reader, confirm(1)), &linker).unwrap().delegated, [lease]);
+    let effects = world.expect_queued(&mut reader, lookup(dir, "g"));
+    assert_eq!(recalls(&effects, &linker), [(1, vec![lease])]);
+    world.assert_sound();
+}
+
+#[test]
 fn a_second_burst_gets_the_directory_when_the_slice_is_yielded_or_expires() {
     for yields in [true, false] {
         let (mut world, mut first, mut second) = bursting();
