@@ -105,6 +105,7 @@ pub(super) struct AdoptedEntry {
     pub earlier: Attempts,
     /// See [`Request::follows_unjournaled`].
     pub follows_unjournaled: bool,
+    pub is_reserved_clone: bool,
     pub op: Op,
     pub payload: Bytes,
     pub time: Time,
@@ -304,6 +305,19 @@ impl Journal {
         only_in: Option<SessionId>,
         seen: Option<Position>,
     ) -> Option<Journaled> {
+        self.request_with(op, payload, time, only_in, seen, false)
+    }
+
+    /// [`Journal::request`] with the value of [`Request::is_reserved_clone`].
+    pub(super) fn request_with(
+        &self,
+        op: &Op,
+        payload: &Bytes,
+        time: Time,
+        only_in: Option<SessionId>,
+        seen: Option<Position>,
+        is_reserved_clone: bool,
+    ) -> Option<Journaled> {
         let links = self.names.links(op);
         let mut state = self.state();
         let entry = state.next_entry;
@@ -318,6 +332,7 @@ impl Journal {
             payload_hash: hash_of(payload),
             seen,
             follows_unjournaled,
+            is_reserved_clone,
             links,
         };
         let needed_bytes = (payload.len() + 64 * chunks.len() + request.links.bytes() + 4096) as u64;
@@ -685,6 +700,7 @@ impl State {
                     sent: sent.filter(|(_, number)| *number != Journal::NOT_SENT),
                     earlier,
                     follows_unjournaled: request.follows_unjournaled,
+                    is_reserved_clone: request.is_reserved_clone,
                     op: request.op,
                     payload,
                     time: request.time,

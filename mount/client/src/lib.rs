@@ -203,6 +203,11 @@ impl Client {
         self.inner.session.caller_waits();
     }
 
+    /// Counts in [`Counters::waits`] a round trip that needs no held request, such as a download.
+    pub fn count_wait(&self) {
+        self.inner.context.counters.waits.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Queues a request. The server applies requests in the order of submission. Dropping the result does not undo the
     /// request. Beyond 65,536 queued requests, the result is [`CallError::Overloaded`].
     pub fn submit(&self, op: Op, payload: Bytes) -> Submitted {
@@ -214,14 +219,15 @@ impl Client {
         self.inner.session.submit(op, payload, options)
     }
 
-    /// Submits the request, and spends the reservation, only if the request can complete locally.
+    /// Submits the request, and spends the reservation, only if the request can complete locally. A clone with a
+    /// reservation needs a server that supports [`proto::message::Extension::Reserved`].
     pub fn submit_answered(
         &self,
         options: RequestOptions,
         op: Op,
         reservation: Option<Reservation>,
     ) -> Option<Submitted> {
-        let Some(reservation) = reservation else { return self.inner.session.submit_local(op, options) };
+        let Some(reservation) = reservation else { return self.inner.session.submit_local(op, options, false) };
         self.inner
             .quota
             .submit_local_reserved(options, op, (reservation.of, reservation.amount))

@@ -204,9 +204,10 @@ impl Session {
 
     pub fn retain_adopted(&self, journal: &Journal, adopted: AdoptedEntry) {
         let attempts = adopted.attempts();
-        let AdoptedEntry { op, payload, time, journaled, seen, .. } = adopted;
-        let entry =
-            Entry { payload, time, journaled: Some(journaled), seen, attempts, ..Entry::internal(op, monotonic_ms()) };
+        let AdoptedEntry { op, payload, time, journaled, seen, is_reserved_clone, .. } = adopted;
+        let extension = is_reserved_clone.then(|| Box::new(Extension::Reserved));
+        let entry = Entry::internal(op, monotonic_ms());
+        let entry = Entry { extension, payload, time, journaled: Some(journaled), seen, attempts, ..entry };
         match entry.is_retained(&Outcome::Done) {
             true => self.run_step(|state, now_ms, _| state.core.retain_adopted(now_ms, entry)),
             false => journal.done(journaled),
@@ -354,7 +355,9 @@ impl Session {
     }
 
     /// Submits the request only if it can complete locally.
-    pub fn submit_local(&self, op: Op, options: RequestOptions) -> Option<Submitted> {
+    pub fn submit_local(&self, op: Op, options: RequestOptions, is_reserved: bool) -> Option<Submitted> {
+        // Other operations have a field for this.
+        let is_reserved_clone = is_reserved && matches!(op, Op::Upload(proto::message::Upload::Clone { .. }));
         let (caller, mut submitted) = Submitted::new(&op);
         (submitted.is_local, submitted.order) = self.run_step(|state, now_ms, actions| {
             options.local.as_ref().filter(|used| self.is_covered(state, used, &op))?;
@@ -362,11 +365,13 @@ impl Session {
             // Without a journal entry its caller must wait, and must be able to withdraw it.
             if op.outlives_session() {
                 let (journal, seen) = (self.retention.journal()?, options.known.unwrap_or(state.core.position()).seen);
-                let Some(journaled) = journal.request(&op, &Bytes::new(), options.time, options.only_in, seen) else {
+                let RequestOptions { time, only_in, .. } = options;
+                let journaled = journal.request_with(&op, &Bytes::new(), time, only_in, seen, is_reserved_clone);
+                let Some(journaled) = journaled else {
                     journal.unjournaled_done(&op);
                     return None;
                 };
-                origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default() };
+                origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default(), is_reserved_clone };
             }
             Some(self.journal_and_submit(state, now_ms, (Some(caller), op, Bytes::new()), options, origin, actions))
         })?;
@@ -385,12 +390,12 @@ impl Session {
     /// Submits a change from an earlier mount's journal. `done_in`: see [`proto::message::Request`].
     pub fn submit_journaled(&self, entry: AdoptedEntry, done_in: Option<SessionId>) -> Submitted {
         let attempts = entry.attempts();
-        let AdoptedEntry { op, payload, time, journaled, seen, .. } = entry;
+        let AdoptedEntry { op, payload, time, journaled, seen, is_reserved_clone, .. } = entry;
         let (caller, mut submitted) = Submitted::new(&op);
         let known = Some(SessionPosition { session: None, seen });
         let options = RequestOptions { time, only_in: None, local: None, known };
-        (_, submitted.order) =
-            self.check_and_submit(Some(caller), op, payload, options, Origin::Journal { journaled, done_in, attempts });
+        let origin = Origin::Journal { journaled, done_in, attempts, is_reserved_clone };
+        (_, submitted.order) = self.check_and_submit(Some(caller), op, payload, options, origin);
         submitted
     }
 
@@ -554,8 +559,9 @@ impl Session {
         let now = state.core.position();
         let known = known.unwrap_or(now);
         let (is_provisional, is_accepted) = (matches!(origin, Origin::Provisional), matches!(origin, Origin::Accepted));
+        let is_reserved_clone = matches!(origin, Origin::Journal { is_reserved_clone: true, .. });
         let (journaled, done_in, attempts) = match origin {
-            Origin::Journal { journaled, done_in, attempts } => (Some(journaled), done_in, attempts),
+            Origin::Journal { journaled, done_in, attempts, .. } => (Some(journaled), done_in, attempts),
             _ => {
                 let journal = self.retention.journal().filter(|_| outlives_session);
                 let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
@@ -575,6 +581,7 @@ impl Session {
         }
         let entry = Entry {
             waiter,
+            extension: is_reserved_clone.then(|| Box::new(Extension::Reserved)),
             payload,
             time,
             journaled,

@@ -106,6 +106,9 @@ pub(super) struct Request {
     /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_unjournaled: bool,
+    /// The change is a clone that spends a quota reservation. A program that ignores this needs free quota instead.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reserved_clone: bool,
     /// The paths at the time of the change. Version 1 has none.
     #[serde(default, skip_serializing_if = "Links::is_empty")]
     pub links: Links,

@@ -156,6 +156,7 @@ fn after_a_power_loss_the_last_session_with_requests_may_have_applied_a_change()
             is_refused: false,
             earlier: Attempts::default(),
             follows_unjournaled: false,
+            is_reserved_clone: false,
             unsynced_session: Some(S2),
             file_sent_in: Some(S1),
         };

@@ -41,6 +41,11 @@ impl Client {
         self.inner.session.submit_extended(op, modifier)
     }
 
+    /// [`Client::submit_modified`] for several requests, in as few records as possible.
+    pub fn submit_all_modified(&self, requests: Vec<(Op, Extension)>) -> Vec<Submitted> {
+        self.inner.session.submit_all_extended(requests)
+    }
+
     /// Returns a guard that delays the release of unlinked inodes. Call this before a lookup with [`Extension::Open`].
     pub fn expect_open_inode(&self) -> OpenInode {
         OpenInode::expect(&self.inner.session)

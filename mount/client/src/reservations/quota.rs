@@ -137,7 +137,7 @@ impl Quota {
         (of, amount): (Resource, u64),
     ) -> Option<Submitted> {
         let mut ledger = self.ledger(of);
-        self.session.submit_local(op, options).inspect(|_| ledger.spend(amount))
+        self.session.submit_local(op, options, true).inspect(|_| ledger.spend(amount))
     }
 
     /// Reserves `amount`, or with `part` what is left. If the caller gives up, the amount is freed.

@@ -67,6 +67,23 @@ impl Session {
         submitted
     }
 
+    /// Submits one caller's requests as a batch of their own.
+    pub fn submit_all_extended(&self, requests: Vec<(Op, Extension)>) -> Vec<Submitted> {
+        self.context.counters.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
+        let time = self.context.now();
+        self.run_step(|state, now_ms, actions| {
+            let seen = state.core.position().seen;
+            let submit = |(op, extension)| {
+                let (caller, mut submitted) = Submitted::new(&op);
+                let (waiter, extension) = (Some(caller), Some(Box::new(extension)));
+                let entry = Entry { waiter, extension, time, seen, ..Entry::internal(op, now_ms) };
+                submitted.order = state.core.submit(now_ms, entry, actions);
+                submitted
+            };
+            requests.into_iter().map(submit).collect()
+        })
+    }
+
     fn send_batch(&self, number: u64) {
         let Some(mut entries) = lock(&self.batch).take(number) else { return };
         entries.retain(|(entry, _)| !entry.waiter.as_ref().is_some_and(Waiter::is_gone));

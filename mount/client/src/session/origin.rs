@@ -23,6 +23,7 @@ pub(super) enum Origin {
         journaled: Journaled,
         done_in: Option<SessionId>,
         attempts: Attempts,
+        is_reserved_clone: bool,
     },
 }
 

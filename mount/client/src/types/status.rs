@@ -60,7 +60,7 @@ pub struct LastFault {
 pub struct Counters {
     /// Callers' requests, without renewals, confirmations and resends.
     pub requests: u64,
-    /// How often a caller had to wait for a reply.
+    /// The round trips that callers have waited for, including locks and downloads. Joining a prefetch is not counted.
     pub waits: u64,
     /// Download requests, of up to 64 chunks each, without resends.
     pub reads: u64,
