@@ -19,6 +19,7 @@ use crate::metrics::MemoryCacheStatus;
 use blocks::Blocks;
 use bytes::Bytes;
 use heads::Heads;
+use kfs_client::Reader;
 use load::MAX_PREFETCH_PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
@@ -79,9 +80,22 @@ impl Chunks {
         self.link.is_thin.send_if_modified(|was_thin| std::mem::replace(was_thin, is_thin) != is_thin);
     }
 
+    /// Counts a download as a wait, unless it is read-ahead.
+    fn count_wait(&self, reader: Option<Reader>) {
+        if reader.is_some() {
+            self.context.client().count_wait();
+        }
+    }
+
     /// The size of the memory cache.
     pub fn capacity_bytes(&self) -> usize {
         self.blocks.limit()
+    }
+
+    /// The size of the memory cache or of the disk cache, whichever is larger.
+    pub fn largest_cache_bytes(&self) -> u64 {
+        let disk_bytes = self.context.config().tier.as_ref().map_or(0, |disk_cache| disk_cache.capacity_bytes());
+        disk_bytes.max(self.capacity_bytes() as u64)
     }
 
     pub fn cache_status(&self) -> MemoryCacheStatus {

@@ -237,6 +237,9 @@ impl Locks {
             return Err(error);
         }
         let submitted = self.submit_unlocks(file, owners, range);
+        if !submitted.is_empty() {
+            self.context.client().count_wait();
+        }
         for submitted in submitted {
             match self.context.client().wait(submitted, timeout).await? {
                 // A lost session has released its locks already.
@@ -327,6 +330,7 @@ impl LockRequest {
         wait: bool,
         timeout: &WaitLimit,
     ) -> Result<Reply, FsError> {
+        self.locks.context.client().count_wait();
         let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
             Ok(FirstResponse::Answer(reply)) => return Ok((*reply)?),
             Ok(FirstResponse::Parked(session, number)) => (session, number),

@@ -146,6 +146,7 @@ impl Chunks {
         {
             return Ok(sealed);
         }
+        self.count_wait(reader);
         self.download_and_cache(name, self.context.client().download(name, reader, timeout)).await
     }
 

@@ -54,6 +54,11 @@ impl Chunks {
         });
     }
 
+    /// The part of the prefetch limit that is in use.
+    pub fn loading_bytes(&self) -> u64 {
+        ((MAX_PREFETCH_PAGES - self.prefetches.available_permits()) * PAGE_BYTES) as u64
+    }
+
     /// Takes `bytes` from the prefetch limit, if they are available.
     fn try_prefetch_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(MIN_PAGES_PER_CHUNK);
@@ -63,6 +68,9 @@ impl Chunks {
     /// Requests the chunks from the server in as few Kafka records as possible.
     fn download_all(self: &Arc<Self>, missing: Vec<(Extent, OwnedSemaphorePermit)>, reader: Option<Reader>) {
         let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
+        if !names.is_empty() {
+            self.count_wait(reader);
+        }
         let downloads = self.context.client().download_all(&names, reader);
         missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.prefetch(ahead, Some(download), reader));
     }

@@ -68,8 +68,7 @@ impl Chunks {
     /// Whether a read at a random place should try [`Chunks::read_part`]. If the file fits a cache, its whole chunks
     /// will serve later reads.
     pub fn prefers_parts(&self, file_bytes: u64, parts: &[Part], read_bytes: usize) -> bool {
-        let disk_bytes = self.context.config().tier.as_ref().map_or(0, |disk_cache| disk_cache.capacity_bytes());
-        let exceeds_caches = file_bytes > disk_bytes.max(self.capacity_bytes() as u64);
+        let exceeds_caches = file_bytes > self.largest_cache_bytes();
         exceeds_caches && read_bytes <= MAX_READ_BYTES && parts.len() <= MAX_PARTS && !self.context.serves_stale()
     }
 
@@ -103,6 +102,7 @@ impl Chunks {
                 None => self.scattered.guess_blocks(reader, &range),
             };
             let Some(blocks) = blocks else { return Ok(None) };
+            self.count_wait(reader);
             let started = tokio::time::Instant::now();
             let excerpt = match self.context.client().download_blocks(name, blocks, timeout).await? {
                 Some(Partial::Blocks(excerpt)) => excerpt,
