@@ -1,9 +1,11 @@
 //! Prefetches the files that a program will open next: their extent maps, and as much content as it reads of each.
 //!
-//! `order.rs` detects the order of opens, `plan.rs` picks the files, and `budget.rs` limits the bytes. They use only
-//! cached names. Chunks that a program waits for overtake prefetches in the client's download queue.
+//! `order.rs` detects the order of opens, `plan.rs` picks the files, and `budget.rs` limits the bytes. `folders.rs`
+//! counts the opens in no order. They use only cached names. Chunks that a program waits for overtake prefetches in the
+//! client's download queue.
 
 mod budget;
+mod folders;
 mod order;
 mod plan;
 
@@ -84,6 +86,8 @@ impl Lookahead {
             round_trip_ms,
             max_bytes: self.read_ahead_limit(),
             requests: self.files.requested.count(),
+            loading_bytes: self.chunks.loading_bytes(),
+            cache_bytes: self.chunks.largest_cache_bytes(),
         }
     }
 
@@ -153,7 +157,9 @@ impl Lookahead {
 
 impl Tree for Meta {
     fn file(&self, ino: Ino) -> Option<File> {
-        self.last_attr(ino).and_then(|attr| Some(File { ino, dir: attr.parent?, size: attr.size }))
+        let attr = self.last_attr(ino).filter(|attr| attr.nlink > 0)?;
+        // A file that no program has reached yet is only predicted, which needs no directory.
+        Some(File { ino, dir: self.dir_of(&attr).unwrap_or(ino), size: attr.size })
     }
 
     fn entries(&self, dir: Ino, limit: usize) -> Option<Vec<CachedEntry>> {

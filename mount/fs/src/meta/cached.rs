@@ -80,6 +80,11 @@ impl Meta {
         self.cache.forgotten(ino);
     }
 
+    /// An inode's directory. Of several, the one through which a program last reached it.
+    pub fn dir_of(&self, attr: &Attr) -> Option<Ino> {
+        attr.parent.or_else(|| Some(self.context.client().names().get(attr.ino)?.0))
+    }
+
     pub fn parent(&self, dir: Ino) -> Option<Ino> {
         self.cache.last_attr(dir).and_then(|attr| attr.parent)
     }

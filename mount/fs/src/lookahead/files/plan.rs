@@ -4,6 +4,7 @@
 
 use super::HIGH_LATENCY_MS;
 use super::budget::{Budget, FILE_COST_BYTES};
+use super::folders::Folders;
 use super::order::{Cursor, File, OrderDetector, Tree};
 use crate::chunks::{LinkRate, MAX_HEAD_BYTES};
 use foldhash::HashSet;
@@ -36,7 +37,7 @@ const FUTILE_MISSES: u32 = 12;
 /// This many misses in quick succession indicate a program rather than a person.
 const RAPID_MISSES: u32 = 3;
 const MAX_MISS_GAP_MS: u64 = 1000;
-/// The limits on the guesses after one miss. In a larger directory, few would be right.
+/// The limits on the guesses after one miss. In a larger directory, few would be right until [`Folders`] wants it all.
 const GUESS_ROUND_TRIPS: u64 = 6;
 const MAX_GUESS_BYTES: u64 = 2 << 20;
 const MAX_GUESS_ENTRIES: usize = 256;
@@ -48,6 +49,9 @@ pub struct Link {
     pub max_bytes: u64,
     /// The prefetch requests in flight.
     pub requests: usize,
+    /// The downloads in flight.
+    pub loading_bytes: u64,
+    pub cache_bytes: u64,
 }
 
 pub struct Prefetch {
@@ -92,6 +96,7 @@ struct Stream {
 pub struct Planner {
     order: OrderDetector,
     budget: Budget,
+    folders: Folders,
     /// Most recently used first.
     streams: VecDeque<Stream>,
     usage: Usage,
@@ -154,15 +159,38 @@ impl Planner {
     pub fn plan(&mut self, tree: &dyn Tree, file: File, due: Due, link: &Link, now_ms: u64) -> Prefetch {
         let mut prefetch = Prefetch { maps: Vec::new(), maps_per_record: URGENT_BATCH, content: Vec::new() };
         self.rate = link.rate;
-        if due != Due::Refill && !self.count_miss(link, now_ms) {
+        let is_worthwhile = due == Due::Refill || self.count_miss(link, now_ms);
+        if is_worthwhile {
+            self.follow_order(tree, file, due, link, now_ms, &mut prefetch);
+        }
+        if due != Due::DetectAndGuess || link.round_trip_ms < HIGH_LATENCY_MS {
             return prefetch;
         }
+        let is_rapid = self.rapid_misses >= RAPID_MISSES;
+        if !self.is_current(file.ino) && self.folders.count_miss(file.dir, now_ms) && is_rapid {
+            self.guess_all(tree, file, link, &mut prefetch);
+        }
+        if is_worthwhile && is_rapid {
+            self.guess(tree, file, link, &mut prefetch);
+        }
+        prefetch
+    }
+
+    fn follow_order(
+        &mut self,
+        tree: &dyn Tree,
+        file: File,
+        due: Due,
+        link: &Link,
+        now_ms: u64,
+        prefetch: &mut Prefetch,
+    ) {
         let mut abandoned = self.end_streams(|stream, opens| stream.used_at + MAX_IDLE_OPENS < opens);
         if due != Due::Refill {
             abandoned.extend(self.end_streams(|stream, _| stream.current.dir == file.dir || stream.queue.is_empty()));
             self.start_stream(tree, file, now_ms);
         }
-        self.refill(tree, file.ino, link, now_ms, &mut prefetch);
+        self.refill(tree, file.ino, link, now_ms, prefetch);
         if !abandoned.is_empty() {
             let queued = HashSet::from_iter(self.streams.iter().flat_map(|stream| &stream.queue).map(|file| file.ino));
             abandoned.into_iter().filter(|file| !queued.contains(&file.ino)).for_each(|file| self.waste(file));
@@ -171,10 +199,6 @@ impl Planner {
         if !file.is_large() {
             prefetch.content = self.read(file.ino, file.size, link).content;
         }
-        if due == Due::DetectAndGuess && link.round_trip_ms >= HIGH_LATENCY_MS && self.rapid_misses >= RAPID_MISSES {
-            self.guess(tree, file, link, &mut prefetch);
-        }
-        prefetch
     }
 
     /// Whether other files are predicted to follow this one.
@@ -296,6 +320,31 @@ impl Planner {
             prefetch.maps.push(next);
         }
         self.streams.push_front(stream);
+    }
+
+    /// Adds the next files of a directory that is wanted whole. With what is in flight, they stay within the link's limit.
+    fn guess_all(&mut self, tree: &dyn Tree, opened: File, link: &Link, prefetch: &mut Prefetch) {
+        // The content for the requests in flight is not among the downloads yet.
+        if link.requests > 0 {
+            return;
+        }
+        let (wants_data, wants_large) = (self.wants_data, self.usage == Usage::Whole);
+        let wanted = |file: File| if wants_data && (wants_large || !file.is_large()) { file.size } else { 0 };
+        let mut left = link.max_bytes.saturating_sub(link.loading_bytes);
+        let Some(unread) = self.folders.unread(tree, opened.dir, wanted, link.cache_bytes) else { return };
+        while prefetch.maps.len() < MAX_REQUESTS
+            && let Some(&file) = unread.last()
+        {
+            let bytes = wanted(file).min(link.max_bytes / 2);
+            if file.ino != opened.ino && !tree.is_mapped(file.ino) {
+                let Some(rest) = left.checked_sub(bytes + FILE_COST_BYTES) else { break };
+                left = rest;
+                prefetch.maps.push(file.ino);
+                prefetch.content.extend((bytes > 0).then_some((file, bytes)));
+            }
+            unread.pop();
+        }
+        prefetch.maps_per_record = BATCH;
     }
 
     /// Adds the other small files of the directory. Interpreters and compilers open many of them in no known order, and

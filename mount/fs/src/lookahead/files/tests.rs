@@ -18,13 +18,15 @@ const NEAR: Link = Link {
     round_trip_ms: 0,
     max_bytes: 20 * MIB,
     requests: 0,
+    loading_bytes: 0,
+    cache_bytes: 256 * MIB,
 };
 const FAR: Link = Link { round_trip_ms: 50, ..NEAR };
 const THIN: Link = Link {
     rate: LinkRate { bytes_per_second: Some(MIB), connections: 1 },
     round_trip_ms: 50,
     max_bytes: 2 * MIB,
-    requests: 0,
+    ..NEAR
 };
 
 /// A node of size 0 is a directory. Listing, creation and names each have another order.
@@ -191,8 +193,33 @@ fn small_files_among_skipped_photos_are_prefetched_alone() {
 fn random_opens_waste_little() {
     let (mut model, mut random) = (Model::default(), Random::new(1));
     let files = model.add(ROOT, 5000, ".c", SOURCE);
-    let (_, wasted) = model.cost((0..500).map(|_| *random.pick(&files)), SOURCE, &FAR);
-    assert!(wasted <= 50 * SOURCE, "{wasted}");
+    // Too few opens to want the whole folder, and a folder that exceeds the cache.
+    for (opens, cache_bytes) in [(120, FAR.cache_bytes), (500, 32 * MIB)] {
+        let (_, wasted) = model.cost((0..opens).map(|_| *random.pick(&files)), SOURCE, &Link { cache_bytes, ..FAR });
+        assert!(wasted <= 50 * SOURCE, "{wasted} after {opens} opens");
+    }
+}
+
+#[test]
+fn shuffled_folders_that_fit_the_cache_are_fetched_whole() {
+    for (folders, count, size) in [(1, 300, SOURCE), (1, 20_000, SOURCE), (1, 1000, 200 << 10), (20, 500, SOURCE)] {
+        let mut model = Model::default();
+        let dirs = model.add(ROOT, folders, "", 0);
+        let mut files = Vec::from_iter(dirs.iter().flat_map(|dir| model.add(dir.ino, count, ".jpg", size)));
+        let mut random = Random::new(u64::MAX);
+        files.sort_by_cached_key(|_| random.number());
+        let (misses, _) = model.cost(files, size, &FAR);
+        // A miss takes two round trips.
+        assert!(20 * misses <= folders * count, "{misses} misses in {folders} folders of {count} files");
+    }
+}
+
+#[test]
+fn each_miss_in_a_shuffled_folder_fetches_no_more_than_the_link_affords() {
+    let (mut model, mut random) = (Model::default(), Random::new(1));
+    let files = model.add(ROOT, 2000, ".jpg", 100 << 10);
+    let (_, wasted) = model.cost((0..55).map(|_| *random.pick(&files)), 100 << 10, &THIN);
+    assert!((1..=6 * THIN.max_bytes).contains(&wasted), "{wasted}");
 }
 
 #[test]
