@@ -7,10 +7,12 @@ mod burst;
 mod cache;
 mod cached;
 mod content;
+mod copies;
 mod fetch;
 mod in_flight;
 mod large;
 mod lease_spans;
+mod link_sources;
 mod listing;
 mod local;
 mod pending;
@@ -31,6 +33,8 @@ use crate::error::FsError;
 use crate::kernel::KernelCache;
 use burst::Bursts;
 use cache::Cache;
+use copies::CloneSupport;
+use link_sources::LinkSeries;
 use local::LocalChanges;
 use proto::Ino;
 use std::sync::Arc;
@@ -43,6 +47,8 @@ pub struct Meta {
     cache: Cache,
     local_changes: LocalChanges,
     bursts: Bursts,
+    links: LinkSeries,
+    clones: CloneSupport,
 }
 
 impl Meta {
@@ -51,6 +57,8 @@ impl Meta {
             cache: Cache::new(context.config().dirs),
             local_changes: LocalChanges::new(),
             bursts: Bursts::default(),
+            links: LinkSeries::default(),
+            clones: CloneSupport::default(),
             context,
             kernel,
             chunks,

@@ -43,8 +43,8 @@ pub enum Effect {
         time: Time,
         links: i32,
     },
-    /// A copy has extended the file to `end`, and added `bytes` of allocated data.
-    Copied {
+    /// A copy or fallocate has extended the file to `end`, and added `bytes` of allocated data.
+    Extended {
         end: u64,
         bytes: u64,
         time: Time,
@@ -86,7 +86,7 @@ impl Effect {
                 (attr.mtime, attr.ctime) = (*time, *time);
                 attr.nlink = attr.nlink.saturating_add_signed(*links);
             }
-            Effect::Copied { end, bytes, time } => {
+            Effect::Extended { end, bytes, time } => {
                 attr.size = attr.size.max(*end);
                 attr.allocated += bytes;
                 attr.written(*time);

@@ -13,11 +13,12 @@ use bytes::Bytes;
 use kfs_client::{CallError, Client, Reservation};
 use proto::chunk::SealedValue;
 use proto::message::{
-    Acl, AclKind, Attr, AttrChange, Delete, FileKind, NewInode, Op, Refusal, RenameHow, Resource, Rights, Upload,
-    XattrHow,
+    Acl, AclKind, Attr, AttrChange, Delete, FallocateHow, FileKind, NewInode, Op, Refusal, RenameHow, Resource, Rights,
+    Upload, XattrHow,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The quota reservation for an inode that is about to be created.
@@ -220,15 +221,17 @@ impl Meta {
     }
 
     /// Copies a whole range to the end of another file. All writes to both files must have been acknowledged.
+    ///
+    /// `reserve` gets the copy's length. It returns the reservation, if one is needed, or `None` to decline the copy.
     pub fn copy_locally(
         self: &Arc<Self>,
         (from, offset): (Ino, u64),
         (to, to_offset): (Ino, u64),
         len: u64,
+        reserve: impl FnOnce(u64) -> Option<Option<Reservation>>,
         on_refused: impl FnOnce(&CallError) + Send + 'static,
     ) -> Option<Result<u64, FsError>> {
-        // Under a quota, the copy would need a reservation.
-        if from == to || self.context.client().is_limited(Resource::Bytes) {
+        if from == to {
             return None;
         }
         self.locally(|local, time| {
@@ -243,10 +246,30 @@ impl Meta {
             }
             let range = proto::message::Range { ino: from, offset, len };
             Some(Ok(Plan {
-                inodes: vec![(to, Effect::Copied { end, bytes: data_bytes(&extents), time })],
+                inodes: vec![(to, Effect::Extended { end, bytes: data_bytes(&extents), time })],
                 extent_change: Some(ExtentChange { ino: to, how: ExtentChangeKind::Copied(to_offset..end) }),
                 on_refused: Some(Box::new(on_refused)),
+                reservation: reserve(len)?,
                 ..Plan::new(Op::Upload(Upload::Clone { from: range, to, to_offset }), len)
+            }))
+        })
+    }
+
+    /// Makes a file reach the end of `range`. All its writes must have been acknowledged.
+    pub fn extend_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        range: Range<u64>,
+        on_refused: impl FnOnce(&CallError) + Send + 'static,
+    ) -> Option<Result<(), FsError>> {
+        self.locally(|local, time| {
+            let size = local.file(ino)?.size.max(range.end);
+            let (offset, len) = (range.start, range.end - range.start);
+            Some(Ok(Plan {
+                inodes: vec![(ino, Effect::Extended { end: size, bytes: 0, time })],
+                extent_change: Some(ExtentChange { ino, how: ExtentChangeKind::Truncated(size) }),
+                on_refused: Some(Box::new(on_refused)),
+                ..Plan::new(Op::Upload(Upload::Fallocate { ino, offset, len, how: FallocateHow::Extend }), ())
             }))
         })
     }

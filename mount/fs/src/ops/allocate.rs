@@ -6,16 +6,20 @@ use super::write::WriteHow;
 use crate::Fs;
 use crate::error::FsError;
 use crate::read::Seek;
-use crate::write::{FileHandle, Progress};
-use kfs_client::WaitLimit;
-use proto::message::{FallocateHow, Range, Refusal, Resource, Upload};
+use crate::write::{File, FileHandle, Progress};
+use kfs_client::{Reservation, WaitLimit};
+use proto::message::{AttrChange, FallocateHow, Range, Refusal, Resource, Upload};
 use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The mount copies up to this many bytes by reading and writing them. The server makes larger copies.
 pub const COPIED_HERE_BYTES: u64 = 64 << 10;
+/// The longest wait for a copy's reservation. In an outage, the copy must still be submitted, so that it is retried.
+const RESERVE_WAIT: Duration = Duration::from_secs(2);
 
 impl Fs {
-    /// fallocate(2). Waits for the file's earlier writes first.
+    /// fallocate(2). Punching a hole always waits for the server.
     pub async fn fallocate(
         &self,
         handle: u64,
@@ -30,11 +34,44 @@ impl Fs {
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
-        if self.guards_saves() && how != FallocateHow::Clear && volume.client().is_limited(Resource::Bytes) {
+        let is_reserved = || volume.client().take_room(Resource::Bytes, len as usize).is_some();
+        if self.guards_saves() && how != FallocateHow::Clear && !is_reserved() {
+            // Only the replies show how much of the range is filled already.
+            volume.writer().wait_acknowledged(handle.file(), timeout).await?;
             self.check_quota_for(ino, offset..end, timeout).await?;
         }
+        if len > 0 && !how.clears() && self.allocate_locally(handle.file(), offset..end, how, timeout).await? {
+            return Ok(());
+        }
+        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
+    }
+
+    /// Completes an allocation that clears nothing. After `false`, the caller must ask the server.
+    async fn allocate_locally(
+        &self,
+        file: &Arc<File>,
+        range: std::ops::Range<u64>,
+        how: FallocateHow,
+        timeout: &WaitLimit,
+    ) -> Result<bool, FsError> {
+        let (ino, volume) = (file.ino(), self.volume(file.ino()));
+        if how.extends() && volume.meta().cached_attr(ino).is_none_or(|attr| self.stat(&attr).size < range.end) {
+            volume.writer().wait_acknowledged(file, timeout).await?;
+            volume.meta().wait_for_slot(timeout).await?;
+            return Ok(volume.writer().extend_locally(file, range).transpose()?.is_some());
+        }
+        // Only the times change. Dirty data carries them, so that the writes around this call stay one extent.
+        if volume.writer().touch_dirty(file) {
+            return Ok(true);
+        }
+        if volume.meta().write_delegation(ino).is_none() {
+            return Ok(false);
+        }
+        volume.writer().wait_sent(file, timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
+        let touch = AttrChange { mtime: Some(volume.client().now()), ..AttrChange::default() };
+        Ok(volume.writer().setattr_locally(ino, &touch).transpose()?.is_some())
     }
 
     /// Copies bytes between two files, or within one. Returns the count, which is short if the source ends or has too
@@ -59,21 +96,12 @@ impl Fs {
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), timeout).await?.into()),
             };
         }
-        let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
         let volume = self.volume(ino);
         for handle in [&source, &target] {
             volume.locks().check_locks(handle)?;
         }
-        if is_plain(&source)
-            && is_plain(&target)
-            && let Some(done) = volume.meta().copy_locally(
-                (from_ino, offset),
-                (ino, to_offset),
-                len,
-                volume.writer().refusal_handler(ino),
-            )
-        {
-            return done;
+        if let Some(copied) = self.copy_locally((&source, offset), (&target, to_offset), len).await? {
+            return Ok(copied);
         }
         // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
         for handle in [&source, &target] {
@@ -90,6 +118,45 @@ impl Fs {
             }
             copied => copied,
         }
+    }
+
+    /// Completes a copy under delegations, and under a quota with a reservation. `None` means that the caller must ask
+    /// the server.
+    async fn copy_locally(
+        &self,
+        (source, offset): (&FileHandle, u64),
+        (target, to_offset): (&FileHandle, u64),
+        len: u64,
+    ) -> Result<Option<u64>, FsError> {
+        let (ino, volume) = (target.ino(), self.volume(target.ino()));
+        let (client, meta) = (volume.client(), volume.meta());
+        let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
+        let copy = |reserve: &mut dyn FnMut(u64) -> Option<Option<Reservation>>| {
+            let (from, on_refused) = ((source.ino(), offset), volume.writer().refusal_handler(ino));
+            let is_ready = is_plain(source) && is_plain(target);
+            is_ready.then(|| meta.copy_locally(from, (ino, to_offset), len, reserve, on_refused)).flatten().transpose()
+        };
+        if !client.is_limited(Resource::Bytes) {
+            return copy(&mut |_| Some(None));
+        }
+        let mut take = |bytes: u64| {
+            meta.has_reserved_clones().then(|| client.take_room(Resource::Bytes, bytes as usize)).flatten().map(Some)
+        };
+        let mut needed = None;
+        let copied = copy(&mut |bytes| take(*needed.insert(bytes)))?;
+        let Some(bytes) = needed.filter(|_| copied.is_none() && self.guards_saves()) else { return Ok(copied) };
+        let timeout = &WaitLimit::within(RESERVE_WAIT);
+        if !meta.ask_about_reserved_clones(timeout).await {
+            return Ok(None);
+        }
+        // After a failure the server decides, because holes need no quota.
+        drop(client.ask_for_room(Resource::Bytes, bytes as usize, false, timeout).await);
+        let copied = copy(&mut take)?;
+        if copied.is_none() {
+            // A copy on the server cannot use what has just been reserved.
+            client.free_unheld();
+        }
+        Ok(copied)
     }
 
     /// The first offset of data or of a hole from `offset` on. The end of the file counts as a hole. `None` beyond the

@@ -255,6 +255,7 @@ impl Fs {
         }
         volume.writer().before_publishing(ino, timeout).await?;
         volume.writer().check_complete(ino)?;
+        volume.meta().before_link(ino, dir, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().pending_mtime(ino)) {
             let attr = done?;

@@ -1,12 +1,13 @@
 //! Coordinates delegated metadata changes with the unacknowledged writes of the same file.
 
-use super::Writer;
+use super::{File, Writer};
 use crate::context::lost;
 use crate::error::FsError;
 use crate::meta::LastWrite;
 use kfs_client::CallError;
 use proto::message::{Attr, AttrChange};
 use proto::{Ino, Name, Time};
+use std::ops::Range;
 use std::sync::Arc;
 
 impl Writer {
@@ -31,6 +32,16 @@ impl Writer {
         let state = file.as_ref().map(|file| file.state());
         let written = state.as_ref().and_then(|state| Some(state.pending()?.mtime));
         self.meta.set_locally(ino, change, written, self.refusal_handler(ino))
+    }
+
+    /// Extends a file over `range` locally if possible. As for a truncation, the file must have no lock and no
+    /// unacknowledged write.
+    pub fn extend_locally(self: &Arc<Self>, file: &File, range: Range<u64>) -> Option<Result<(), FsError>> {
+        if file.locks().session().is_some() {
+            return None;
+        }
+        let state = file.state();
+        state.is_clean().then(|| self.meta.extend_locally(file.ino(), range, self.refusal_handler(file.ino())))?
     }
 
     /// A callback that reports a refused truncate or copy to the file's open handles.

@@ -64,6 +64,13 @@ impl TestCluster {
         TestCluster::with(log.clone(), log, None, config).await
     }
 
+    /// A durable log, and a server that supports no later machine version.
+    pub async fn at_version(supports: u32) -> TestCluster {
+        let config = |data| ServerConfig { append_time: false, supports, ..ServerConfig::new(data) };
+        let log = Arc::new(MemoryLog::new());
+        TestCluster::with(log.clone(), log, None, config).await
+    }
+
     /// A durable log, and a distant server.
     pub async fn with_downlink() -> (TestCluster, Arc<Downlink>) {
         let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };

@@ -5,6 +5,7 @@ mod deep;
 mod large;
 mod merge;
 mod neighbours;
+mod per_file;
 mod random;
 mod shared;
 mod sweep;

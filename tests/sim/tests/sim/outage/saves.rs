@@ -96,6 +96,29 @@ fn removing_many_files_waits_once_even_at_the_quota() {
 }
 
 #[test]
+fn the_replay_of_a_killed_mounts_copy_uses_its_reservation() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let (laptop, p) = (script.mount(0, |_| ()).await, &wait_limit());
+        let source = File::create(&laptop, ROOT, "source").await.handle;
+        let create = async |name: &str| {
+            let created = laptop.fs.create(USER, ROOT, name.as_bytes(), 0o644, CreateHow::default(), p).await;
+            created.expect("creates").1.handle
+        };
+        let (first, second) = (create("first").await, create("second").await);
+        laptop.fs.copy_range((source, 0), (first, 0), 1 << 30, p).await.expect("copies");
+        laptop.fs.wait_for_replies(p).await.expect("is acknowledged");
+        laptop.disconnect(OUTAGE);
+        assert_eq!(laptop.fs.copy_range((source, 0), (second, 0), 1 << 30, p).await.expect("completes locally"), 3);
+        let user = UserName::new(&laptop.fs.client().status().user).expect("a name");
+        laptop.kill();
+        script.admin().await.user_quota(&user, |old| Quota { bytes: Some(1), ..old }).await.expect("sets");
+        drop(laptop);
+        let laptop = script.mount(0, |_| ()).await;
+        assert_eq!(File::open(&laptop, "second").await.read().await.expect("reads"), "old");
+    });
+}
+
+#[test]
 fn quota_that_is_kept_for_a_save_counts_as_free_and_goes_to_another_writer() {
     with_laptop(async |script, laptop| {
         let (fs, p) = (&laptop.fs, &wait_limit());
