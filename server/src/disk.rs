@@ -82,16 +82,25 @@ impl Space {
         Space { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
-    /// The space that decides whether the disk is low or full. Only some reusable space counts, because other
+    /// The space that decides whether the disk is full. Only some reusable space counts, because other
     /// databases and pack files cannot have it before a compaction.
     pub(crate) fn given(self, outlook: Outlook) -> Space {
         let free_bytes = self.free_bytes.saturating_add(outlook.reusable_bytes.min(self.max_reusable_bytes()));
         Space { free_bytes, ..self }.without(outlook.deletion_bytes)
     }
 
+    /// Space that is held back for deletions can make a disk full, but not low: that would thin history while writes
+    /// still fit.
+    pub(crate) fn level_given(self, outlook: Outlook) -> DiskSpace {
+        match self.given(outlook).level() {
+            DiskSpace::Full => DiskSpace::Full,
+            _ => self.given(Outlook { deletion_bytes: 0, ..outlook }).level(),
+        }
+    }
+
     /// Whether the disk is low, although its databases have more reusable space than counts as free.
     pub(crate) fn needs_compaction(self, outlook: Outlook) -> bool {
-        !self.given(outlook).level().is_enough() && outlook.reusable_bytes > self.max_reusable_bytes()
+        !self.level_given(outlook).is_enough() && outlook.reusable_bytes > self.max_reusable_bytes()
     }
 
     fn max_reusable_bytes(self) -> u64 {
@@ -139,6 +148,11 @@ fn space_level(free: u64, total: u64) -> DiskSpace {
 
 fn reserve_bytes(total: u64) -> u64 {
     (total / 40).max(MIN_RESERVE_BYTES.min(total / 8))
+}
+
+/// The space that a file takes, or 0 if it is missing. Databases are sparse, so their length says little.
+pub(crate) fn allocated_bytes(file: &Path) -> u64 {
+    file.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::blocks(&file) * 512)
 }
 
 /// Databases that are files.
@@ -317,11 +331,12 @@ mod tests {
         let judge = |free: u64, reusable: u64, deletions: u64| {
             let space = Space { free_bytes: free * MB, total_bytes: 800 * MB };
             let outlook = Outlook { reusable_bytes: reusable * MB, deletion_bytes: deletions * MB };
-            (space.given(outlook).level(), space.needs_compaction(outlook))
+            (space.level_given(outlook), space.needs_compaction(outlook))
         };
         assert_eq!(judge(90, 20, 0), (DiskSpace::Short, false));
         assert_eq!(judge(70, 300, 0), (DiskSpace::Full, true));
         assert_eq!(judge(250, 0, 160), (DiskSpace::Full, false));
+        assert_eq!(judge(250, 0, 100), (DiskSpace::Enough, false));
         assert_eq!(judge(250, 300, 0), (DiskSpace::Enough, false));
     }
 

@@ -275,8 +275,9 @@ impl FrozenRows {
         let commit = || -> Result<u64, redb::Error> {
             let mut write = database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            // Otherwise redb would take damage to this commit for a crash, and silently use the previous one.
-            write.set_two_phase_commit(true);
+            // `run --salvage` needs the saved allocator state to open a damaged file. This also selects a two-phase
+            // commit, without which redb would take damage for a crash and silently use the previous commit.
+            write.set_quick_repair(true);
             let (mut added, mut removed) = (0, 0);
             {
                 let mut rows = write.open_table(ROWS)?;
@@ -293,7 +294,7 @@ impl FrozenRows {
                 }
             }
             let reusable_bytes = (self.reusable_bytes + removed).saturating_sub(added);
-            if reusable_bytes != self.reusable_bytes {
+            if reusable_bytes / compaction::SAVED_STEP_BYTES != self.reusable_bytes / compaction::SAVED_STEP_BYTES {
                 compaction::write_reusable(&write, reusable_bytes)?;
             }
             if planted(Bug::CheckpointInTwoSteps) {

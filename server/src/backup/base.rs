@@ -57,6 +57,9 @@ impl Base {
                         self.dir
                     );
                 }
+                if !self.is_intact(entry, progress) {
+                    continue;
+                }
                 copy(&source, &link)?;
             }
             if self.manifest.damage.is_none() {

@@ -61,7 +61,12 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let unreadable = unreadable_files(&data, key_file.as_deref(), &Disk::default(), &report)?;
     let leftovers = packs::leftovers(&DataDir::open(&data, key_file.as_deref())?)?;
     let json = Json { report: &report, unreadable_files: &unreadable, leftover_packs: &leftovers };
-    let mut lines = unreadable.iter().map(ToString::to_string).chain(leftovers.iter().map(ToString::to_string));
+    let advice = match report.violations().count + report.packs.awaited {
+        0 => "no file needs it, so you can delete it",
+        _ => "keep it, because content is missing and the index may be an outdated copy",
+    };
+    let leftover_lines = leftovers.iter().map(|pack| format!("{pack}; {advice}"));
+    let mut lines = unreadable.iter().map(ToString::to_string).chain(leftover_lines);
     let printed = match args.json {
         true => outln!("{}", serde_json::to_string_pretty(&json)?),
         false => lines.try_for_each(|line| outln!("{line}")).and_then(|()| outln!("{report}")),

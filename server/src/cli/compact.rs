@@ -3,17 +3,14 @@
 use super::check::Directory;
 use super::quota::format_bytes;
 use crate::data::{DataDir, salvage};
-use crate::disk::Disk;
 use crate::disk::metadata::MetadataDisk;
+use crate::disk::{Disk, allocated_bytes};
 use crate::packs::INDEX_FILE;
 use crate::store::PartitionStore;
 use anyhow::{Context, Result};
 use proto::outln;
-use std::os::unix::fs::MetadataExt;
 
 const CACHE_BYTES: usize = 128 << 20;
-/// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
 
 pub(super) fn run(directory: &Directory) -> Result<()> {
     let ((path, key_file), disk) = (directory.resolve()?, Disk::default());
@@ -25,7 +22,7 @@ pub(super) fn run(directory: &Directory) -> Result<()> {
     let partitions = 0..cluster.layout().request_partitions();
     let size = || -> u64 {
         let files = partitions.clone().map(|number| data.state().join(format!("{number}.redb"))).chain([index.clone()]);
-        files.filter_map(|file| file.metadata().ok()).map(|file| file.blocks() * BLOCK_BYTES).sum()
+        files.map(|file| allocated_bytes(&file)).sum()
     };
     let before = format_bytes(size(), " bytes");
     for number in partitions.clone() {

@@ -62,7 +62,9 @@ impl MetadataDisk {
 
     pub fn ensure_undamaged(&self) -> Result<(), DataError> {
         let Some((path, reason)) = self.databases.damage() else { return Ok(()) };
-        Err(DataError::Damaged { path, reason: format!("{reason}; {REPAIR}") })
+        let reason =
+            format!("{reason}. Start the server again, because the page may be unused. If that fails, {REPAIR}");
+        Err(DataError::Damaged { path, reason })
     }
 
     pub fn space(&self) -> Option<Space> {

@@ -99,7 +99,7 @@ pub(crate) fn leftovers(data: &DataDir) -> anyhow::Result<Vec<LeftoverPack>> {
 impl fmt::Display for LeftoverPack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LeftoverPack { path, bytes } = self;
-        write!(f, "LEFTOVER: {path:?} ({bytes} bytes) is not in the index; delete it if this check finds no violation")
+        write!(f, "LEFTOVER: {path:?} ({bytes} bytes) is not in the index")
     }
 }
 

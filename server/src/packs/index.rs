@@ -92,7 +92,7 @@ impl Index {
         let index = Index { path, database, exporting: AtomicBool::new(false) };
         let stored = index.run("open", || {
             let mut write = index.database.begin_write()?;
-            write.set_two_phase_commit(true);
+            write.set_quick_repair(true);
             // Create every table, so that read transactions can open them.
             write.open_table(CHUNKS)?;
             write.open_table(STAGED)?;
@@ -599,7 +599,7 @@ impl Index {
         self.run("write to", || {
             let mut write = self.database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            write.set_two_phase_commit(true);
+            write.set_quick_repair(true);
             change(&write)?;
             {
                 let (mut ingested, mut lasts) = (write.open_table(INGESTED)?, write.open_table(LAST_INGESTED)?);

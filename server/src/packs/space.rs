@@ -15,9 +15,8 @@ const MAX_COST_BYTES: usize = 128;
 impl Packs {
     /// Measures the free disk space. While it is low, freed chunks are dropped without a grace period.
     pub fn look_at_disk(&self) {
-        self.set_space_level(
-            self.spare_space().map_or_else(|| self.shared.disk.databases.room(&self.shared.dir), Space::level),
-        );
+        let level = self.space().map(|space| space.level_given(self.outlook()));
+        self.set_space_level(level.unwrap_or_else(|| self.shared.disk.databases.room(&self.shared.dir)));
     }
 
     /// Marks the disk as full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
@@ -104,8 +103,12 @@ impl Packs {
         *self.shared.outlook.lock().expect("nobody panics while holding it") = outlook;
     }
 
+    fn outlook(&self) -> Outlook {
+        *self.shared.outlook.lock().expect("nobody panics while holding it")
+    }
+
     fn spare_space(&self) -> Option<Space> {
-        Some(self.space()?.given(*self.shared.outlook.lock().expect("nobody panics while holding it")))
+        Some(self.space()?.given(self.outlook()))
     }
 
     /// The space that is left once the buffers are written.

@@ -4,15 +4,23 @@
 //! its peak since the last compaction. Pages also have overhead, so that estimate is usually too low.
 
 use super::{META, PartitionStore, StoreError};
+use crate::disk::allocated_bytes;
 use redb::{CompactionError, Database, ReadableDatabase, WriteTransaction};
 use std::sync::Arc;
 
 /// The estimate's key in [`META`]. Earlier releases ignore it.
 const REUSABLE: &str = "reusable bytes";
+/// Smaller changes of the estimate are not worth a write.
+pub(super) const SAVED_STEP_BYTES: u64 = 64 << 10;
 
 impl PartitionStore {
     pub(crate) fn reusable_bytes(&self) -> u64 {
         self.reusable_bytes
+    }
+
+    /// Whether at least an eighth of the file is reusable.
+    pub(crate) fn is_sparse(&self) -> bool {
+        self.reusable_bytes >= allocated_bytes(&self.file.path) / 8
     }
 
     /// Shrinks the file in place, which reads all of it. Returns `false` if a checkpoint or a reader is using it.
@@ -41,7 +49,7 @@ fn compact(database: &mut Database) -> Result<bool, redb::Error> {
         compacted => compacted?,
     };
     let mut write = database.begin_write()?;
-    write.set_two_phase_commit(true);
+    write.set_quick_repair(true);
     write_reusable(&write, 0)?;
     write.commit()?;
     Ok(true)

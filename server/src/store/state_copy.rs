@@ -162,7 +162,7 @@ impl StoreWriter {
         let commit = || -> Result<(), redb::Error> {
             let mut write = self.database.begin_write()?;
             write.set_durability(Durability::Immediate)?;
-            write.set_two_phase_commit(true);
+            write.set_quick_repair(true);
             {
                 let mut table = write.open_table(ROWS)?;
                 for (key, value) in &rows {

@@ -1,9 +1,13 @@
 //! Starts from saved page hashes.
 
-use crate::disk::{Databases, Files, ServerFiles};
+use crate::disk::{Databases, Disk, Files, ServerFiles};
+use crate::store::{Checkpoint, PartitionStore};
+use kfs_machine::kv::Kv;
+use proto::Epoch;
 use redb::{Database, ReadableDatabase, TableDefinition};
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 const ROWS: TableDefinition<u32, &[u8]> = TableDefinition::new("rows");
@@ -76,4 +80,22 @@ fn outdated_or_damaged_hashes_are_ignored() {
     saved[48..].iter_mut().for_each(|byte| *byte ^= 2);
     fs::write(&hashes, saved).unwrap();
     reads_all();
+}
+
+#[test]
+fn salvage_opens_a_damaged_store_after_a_crash() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let open = |dir: &Path, is_unverified| {
+        let disk = Disk { databases: Arc::new(ServerFiles::new(is_unverified)), ..Disk::default() };
+        PartitionStore::open(dir, 0, [1; 16], 1 << 20, &disk).map(|(store, _)| store)
+    };
+    let mut store = open(dir.path(), false).unwrap();
+    store.put(b"damaged", MARKER);
+    store.put(b"intact", b"kept");
+    let checkpoint = Checkpoint { epoch: Epoch(1), next_offset: 1, last_hash: None, machine: Vec::new() };
+    let _written = store.freeze().write(checkpoint).unwrap();
+    fs::copy(dir.path().join("0.redb"), copy.path().join("0.redb")).unwrap();
+    damage(&copy.path().join("0.redb"));
+    assert!(open(copy.path(), false).is_err());
+    assert_eq!(open(copy.path(), true).unwrap().get(b"intact").unwrap(), b"kept");
 }

@@ -1,12 +1,14 @@
 //! Keeps a full metadata disk recoverable: holds space back for deletions, and compacts databases that they have emptied.
 //!
-//! A compaction blocks the apply loop, so it runs only on a low disk and takes at most a tenth of the time.
+//! A compaction blocks the apply loop, so it needs a full disk, or a low one and a large gain. It takes at most a tenth
+//! of the time.
 
 use crate::disk::Outlook;
 use crate::disk::metadata::MetadataDisk;
 use crate::error::ServerError;
 use crate::packs::Packs;
 use crate::run::partition::Partition;
+use proto::message::DiskSpace;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -46,6 +48,7 @@ impl Reclaimer {
         if self.next_compaction <= Some(now)
             && space.needs_compaction(outlook)
             && let Some(emptiest) = partitions.iter_mut().max_by_key(|at| at.store.reusable_bytes())
+            && (space.level_given(outlook) == DiskSpace::Full || emptiest.store.is_sparse())
             && emptiest.store.compact()?
         {
             let took = now.elapsed();
