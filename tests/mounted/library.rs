@@ -1,5 +1,7 @@
 //! The Rust library's handle and its examples.
 
+mod ranges;
+
 use crate::{executable, shared};
 use harness::cluster::{COMMAND_BOUND, Invocation};
 use harness::tree::Random;
