@@ -111,3 +111,26 @@ need_minio() {
     command -v minio >/dev/null && return
     command -v micromamba >/dev/null && micromamba create -qy -p "$PWD/target/minio" -c conda-forge minio-server </dev/null
 }
+
+# Puts the virtual environment $1 first in PATH, and creates it if necessary. Returns 77 if Python is too old.
+need_virtual_environment() {
+    if ! "$1/bin/python" -m pip --version &>/dev/null; then
+        python3 -c 'import ensurepip' 2>/dev/null || need_packages python3 python3-venv
+        if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
+            echo "SKIPPED: the Python package needs python3 in version 3.10 or newer." >&2
+            return 77
+        fi
+        python3 -m venv --clear "$1" || return
+    fi
+    export PATH=$1/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1
+}
+
+# Puts a Python in PATH that has the source of mount/python and its optional dependencies $1.
+need_python() {
+    local dir=$PWD/target/python
+    need_virtual_environment "$dir" || return
+    cmp -s mount/python/pyproject.toml "$dir/$1.installed" && return
+    echo "Installing the Python package's $1 dependencies in $dir" >&2
+    python -m pip install --quiet --editable "mount/python[$1]" </dev/null &&
+        cp mount/python/pyproject.toml "$dir/$1.installed"
+}

@@ -1,0 +1,475 @@
+"""The fsspec filesystem. It caches nothing, so every call sees the current tree."""
+
+import contextlib
+import errno
+import io
+import itertools
+import os
+import posixpath
+import time
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
+from functools import partial
+from glob import has_magic
+from pathlib import PurePosixPath
+from typing import Any, BinaryIO
+
+from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.utils import isfilelike, stringify_path
+
+from . import _child
+from ._bulk import Plan, run_all, transfer_all
+from ._errors import ExpiredError, error_of
+from ._finished import FinishedFiles
+from ._local import replacing
+from ._reader import Reader
+from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path
+from ._writer import Writer
+
+Path = str | os.PathLike[str]
+When = str | datetime
+_MISSING = (FileNotFoundError, NotADirectoryError)
+_BLOCK_BYTES = 4 << 20
+
+
+class KfsFileSystem(AbstractFileSystem):
+    """A user's files, with shares under `/Shared/OWNER/NAME`. Threads and forked processes can share it.
+
+    Without options, it logs in like the `kfs` command. The options are that command's flags, so none holds a secret.
+    `timeout` is in seconds. With `at`, the filesystem is the read-only tree of that time, version or snapshot.
+    """
+
+    protocol = "kfs"
+    root_marker = "/"
+    # Instances share the child process. A cached one would keep an earlier meaning of `at="1h ago"`.
+    cachable = False
+
+    def __init__(
+        self,
+        *,
+        brokers: str | None = None,
+        user: str | None = None,
+        credential: Path | None = None,
+        password_file: Path | None = None,
+        config: Path | None = None,
+        prefix: str | None = None,
+        timeout: float | None = None,
+        at: When | None = None,
+    ) -> None:
+        super().__init__()
+        if timeout is not None and timeout <= 0:
+            raise ValueError("timeout must be a positive number of seconds")
+        files = {"credential": credential, "password-file": password_file, "config": config}
+        flags = {name: os.path.abspath(os.path.expanduser(file)) for name, file in files.items() if file is not None}
+        duration = None if timeout is None else f"{max(1, round(timeout * 1000))}ms"
+        values = {**flags, "brokers": brokers, "user": user, "prefix": prefix, "timeout": duration}
+        self._login = _child.Login.capture([f"--{name}={value}" for name, value in values.items() if value is not None])
+        self._at = _pin(at)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return *super().__reduce__(), {"_at": self._at}
+
+    @property
+    def _fs_token(self) -> str:
+        """Equality and Dask's keys must tell `at="1h ago"` from the same words at another time."""
+        return str(self._fs_token_) + (f"{self._at[1]:x}" if self._at else "")
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(item) for item in path]
+        names = stringify_path(path).removeprefix("kfs://").split("/")
+        return "/" + "/".join(name for name in names if name not in ("", "."))
+
+    def disconnect(self) -> None:
+        """Ends the child process, and with it all files that are open under this login. A call starts another."""
+        _child.disconnect(self._login)
+
+    # History
+
+    def at(self, when: When) -> "KfsFileSystem":
+        """The read-only tree at a time, a version id or a snapshot. A relative time counts from this call."""
+        past = type(self)(**{**self.storage_options, "at": when})
+        past._login = self._login
+        # Asking for the present makes the server keep it. An id or a snapshot may exist only in a share.
+        with contextlib.suppress(ExpiredError):
+            past.info("/")
+        return past
+
+    def versions(self, path: Path) -> list[Version]:
+        """The versions of a file, oldest first. It may have been deleted."""
+        return [decode_version(fields) for fields in self._call("versions", path)]
+
+    def finished_files(self, path: Path, cursor: str | None = None, timeout: float | None = None) -> FinishedFiles:
+        """Iterates over the files that are finished below `path` after `cursor`, or from now on.
+
+        The iteration ends when no file has arrived for `timeout` seconds. Each share needs its own iterator.
+        """
+        if self._at is not None:
+            raise ValueError("no file arrives in a past tree; use a filesystem without `at`")
+        return FinishedFiles(self._login, self._strip_protocol(path), cursor, timeout, self.find)
+
+    # Names and attributes
+
+    def info(self, path: Path, at: When | None = None, **kwargs: Any) -> Info:
+        return decode_info(self._call("info", path, at=_pin(at) or self._at))
+
+    def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> Any:
+        try:
+            entries = self._walk(path, 1, kwargs.get("at"))
+        except NotADirectoryError:
+            entries = [self.info(path, **kwargs)]
+        return entries if detail else [entry["name"] for entry in entries]
+
+    def find(
+        self, path: Path, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **kwargs: Any
+    ) -> Any:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        try:
+            entries = self._walk(path, maxdepth, kwargs.get("at"))
+            top = self._lookup(path, **kwargs) if withdirs else None
+        except NotADirectoryError:
+            entries, top = [], self._lookup(path, **kwargs)
+        except FileNotFoundError:
+            entries, top = [], None
+        entries = sorted([*entries, top] if top else entries, key=lambda entry: entry["name"])
+        found = {entry["name"]: entry for entry in entries if withdirs or entry["type"] != "directory"}
+        return found if detail else list(found)
+
+    def walk(
+        self, path: Path, maxdepth: int | None = None, topdown: bool = True, on_error: Any = "omit", **kwargs: Any
+    ) -> Iterator[Any]:
+        # fsspec omits a directory after any error, so an outage would look like an empty tree.
+        on_error = _raise_unless_missing if on_error == "omit" else on_error
+        yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
+
+    def exists(self, path: Path, **kwargs: Any) -> bool:
+        return self._lookup(path, **kwargs) is not None
+
+    def isdir(self, path: Path) -> bool:
+        return (info := self._lookup(path)) is not None and info["type"] == "directory"
+
+    def isfile(self, path: Path) -> bool:
+        return (info := self._lookup(path)) is not None and info["type"] == "file"
+
+    def du(self, path: Path, total: bool = True, maxdepth: int | None = None, withdirs: bool = False) -> Any:
+        sizes = {name: info["size"] for name, info in self.find(path, maxdepth, withdirs, detail=True).items()}
+        return sum(sizes.values()) if total else sizes
+
+    def sizes(self, paths: list[Path]) -> list[int]:
+        found: dict[Path, int] = {}
+        run_all(lambda path: found.setdefault(path, self.size(path)), paths)
+        return [found[path] for path in paths]
+
+    def modified(self, path: Path) -> datetime:
+        return decode_time(self.info(path)["mtime"])
+
+    def ukey(self, path: Path) -> str:
+        return self.info(path)["content_id"]
+
+    def checksum(self, path: Path) -> int:
+        return int(self.ukey(path), 16)
+
+    # Reading
+
+    def open(
+        self,
+        path: Path,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: object = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Opens a file with mode r, w or x. For reading, `at` selects a time, a version id or a snapshot."""
+        if compression is not None and mode in ("wb", "xb"):
+            # A compressor does not close its file, so the writer has to own it.
+            kwargs["compress"] = compr[get_compression(self._strip_protocol(path), compression)]
+            compression = None
+        return super().open(path, mode, compression=compression, **kwargs)
+
+    def _open(
+        self, path: str, mode: str = "rb", autocommit: bool = True, at: When | None = None, **kwargs: Any
+    ) -> Reader | Writer:
+        if mode == "rb":
+            return Reader(self._login, path, _pin(at) or self._at)
+        if mode not in ("wb", "xb"):
+            raise io.UnsupportedOperation(f"{path}: cannot open with mode {mode!r}; kfs writes whole files, so use w")
+        self._ensure_current(at)
+        channel = _child.Channel(self._login)
+        try:
+            self._with_parents(path, lambda: channel.call("create", path=encode_path(path), exclusive=mode == "xb"))
+        except BaseException:
+            channel.close()
+            raise
+        return Writer(channel, path, autocommit, kwargs.get("compress"))
+
+    def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
+        content: bytes = self.cat_ranges([path], [start], [end], on_error="raise", **kwargs)[0]
+        return content
+
+    def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
+        tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
+        start, end, plan = kwargs.get("start"), kwargs.get("end"), Plan(tree)
+        paths = plan.expand_path(path, recursive, kwargs.get("maxdepth"))
+        if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
+            return tree.cat_file(path, start, end)
+        paths = [name for name in paths if name not in plan.listed or plan.listed[name]["type"] != "directory"]
+        results = zip(paths, tree.cat_ranges(paths, start, end, on_error=on_error), strict=True)
+        return {name: result for name, result in results if on_error == "return" or isinstance(result, bytes)}
+
+    def cat_ranges(
+        self, paths: list[Path], starts: Any, ends: Any, max_gap: object = None, on_error: str = "return", **kwargs: Any
+    ) -> list[Any]:
+        """Reads all ranges at once. Those with the same path come from one version. An outage always raises."""
+        if not isinstance(paths, list):
+            raise TypeError("paths must be a list")
+        starts, ends = (each if isinstance(each, Iterable) else [each] * len(paths) for each in (starts, ends))
+        ranges = [
+            (encode_path(self._strip_protocol(path)), int(start or 0), None if end is None else int(end))
+            for path, start, end in zip(paths, starts, ends, strict=True)
+        ]
+        contents, errors = [io.BytesIO() for _ in ranges], {}
+        with contextlib.closing(_child.Channel(self._login)) as channel:
+            at = _pin(kwargs.get("at")) or self._at
+            for (index, error), piece in channel.parts("read_ranges", ranges=ranges, at=at):
+                contents[index].write(piece)
+                if error is not None:
+                    errors[index] = error_of(*error)
+                    if on_error == "raise":
+                        raise errors[index]
+        return [errors.get(index) or content.getvalue() for index, content in enumerate(contents)]
+
+    def get_file(
+        self, rpath: Path, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, outfile: Any = None, **kwargs: Any
+    ) -> None:
+        outfile = lpath if isfilelike(lpath) else outfile
+        try:
+            source = self.open(rpath, "rb", at=kwargs.get("at"))
+        except IsADirectoryError:
+            if outfile is not None:
+                raise
+            os.makedirs(lpath, exist_ok=True)
+            return
+        with source, replacing(os.fspath(lpath)) if outfile is None else contextlib.nullcontext(outfile) as target:
+            callback.set_size(source.size)
+            source.read_ahead_to_end()
+            _copy(source, target, callback)
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
+        plan = Plan(tree)
+        plan.get(_as_text(rpath), _as_text(lpath), recursive, maxdepth=maxdepth)
+        transfer_all(tree.get_file, _without_special_files(plan), callback, **kwargs)
+
+    # Writing
+
+    def pipe_file(self, path: Path, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb", **kwargs) as file:
+            file.write(value)
+
+    def pipe(self, path: Any, value: Any = None, **kwargs: Any) -> None:
+        files = path if isinstance(path, dict) else {path: value}
+        run_all(lambda name: self.pipe_file(name, files[name], **kwargs), list(files))
+
+    def put_file(
+        self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
+    ) -> None:
+        if os.path.isdir(lpath):
+            self.makedirs(rpath, exist_ok=True)
+            return
+        with open(lpath, "rb") as source, self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as target:
+            callback.set_size(os.fstat(source.fileno()).st_size)
+            _copy(source, target, callback)
+
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Callback = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **kwargs: Any,
+    ) -> None:
+        plan = Plan(self)
+        plan.put(_as_text(lpath), _as_text(rpath), recursive, maxdepth=maxdepth)
+        transfer_all(self.put_file, plan.pairs, callback, **kwargs)
+
+    def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
+        """Copies on the server, unless the copy enters or leaves a share."""
+        self._ensure_current(kwargs.get("at"))
+        target = self._strip_protocol(path2)
+        try:
+            self._with_parents(target, partial(self._call, "copy", path1, to=encode_path(target)), source=path1)
+        except OSError as error:
+            # EINVAL is for `/Shared` and the owners in it.
+            if error.errno not in (errno.EISDIR, errno.EINVAL) or not self.isdir(path1):
+                raise
+            self.makedirs(target, exist_ok=True)
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        def copy_one(pair: tuple[str, str]) -> None:
+            try:
+                self.cp_file(*pair, **kwargs)
+            except FileNotFoundError:
+                # As in fsspec, a recursive copy skips sources that have vanished. A missing target is an error.
+                if (on_error or ("ignore" if recursive else "raise")) == "raise" or self.exists(pair[0]):
+                    raise
+
+        plan = Plan(self)
+        plan.copy(_as_text(path1), _as_text(path2), recursive, maxdepth)
+        run_all(copy_one, _without_special_files(plan))
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
+        self._ensure_current()
+        if maxdepth is not None:
+            raise ValueError("mv renames whole directories, so it takes no maxdepth; use copy and rm")
+        if isinstance(path2, list):
+            pairs = list(zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True))
+        else:
+            sources, target = _outermost(self._match(path1)), self._strip_protocol(path2)
+            is_many = isinstance(path1, list) or sources != [self._strip_protocol(path1)]
+            is_into = is_many or os.fspath(path2).endswith("/") or (sources != [target] and self.isdir(target))
+            pairs = [(it, posixpath.join(target, posixpath.basename(it)) if is_into else target) for it in sources]
+        if len({target for _, target in pairs}) < len(pairs):
+            raise FileExistsError(errno.EEXIST, "several sources would replace each other; move them to other names")
+        # In order, because one pair's target can be another's source.
+        for source, target in pairs:
+            self._with_parents(target, partial(self._call, "rename", source, to=encode_path(target)), source)
+
+    def mkdir(self, path: Path, create_parents: bool = True, **kwargs: Any) -> None:
+        if not create_parents:
+            self.info(self._parent(path))
+        self.makedirs(path)
+
+    def makedirs(self, path: Path, exist_ok: bool = False) -> None:
+        self._ensure_current()
+        path = self._strip_protocol(path)
+        existing = self._lookup(path)
+        if existing is not None and (not exist_ok or existing["type"] != "directory"):
+            raise FileExistsError(errno.EEXIST, f"{path}: already exists")
+        if existing is None:
+            # A real directory of that name would hide every share that the user gets later.
+            if f"{path}/".startswith("/Shared/") and not self.exists("/Shared"):
+                raise FileNotFoundError(errno.ENOENT, f"{path}: no such share; `kfs shares` lists them")
+            self._call("mkdir", path)
+
+    def rmdir(self, path: Path) -> None:
+        # The server would remove a file, or the link to a share that has files.
+        if self._walk(path, 1, None):
+            raise OSError(errno.ENOTEMPTY, f"{path}: the directory is not empty; use rm with recursive=True")
+        self.rm_file(path)
+
+    def rm_file(self, path: Path) -> None:
+        self._ensure_current()
+        self._call("remove", path, recursive=False)
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Removing the link to a share leaves the share's files."""
+        self._ensure_current()
+        if recursive and maxdepth is None:
+            run_all(lambda top: self._call("remove", top, recursive=True), _outermost(self._match(path)))
+            return
+        paths = self._match(path)
+        if recursive:
+            paths = [name for top in paths for name in self.find(top, maxdepth, withdirs=True) or [top]]
+        paths = sorted(set(paths), key=lambda name: -name.count("/"))
+        for _, level in itertools.groupby(paths, key=lambda name: name.count("/")):
+            run_all(self.rm_file, list(level))
+
+    def _call(self, op: str, path: Path, **arguments: object) -> Any:
+        return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)
+
+    def _lookup(self, path: Path, **kwargs: Any) -> Info | None:
+        """Unlike fsspec's `exists`, this does not take an outage for a missing file."""
+        try:
+            return self.info(path, **kwargs)
+        except _MISSING:
+            return None
+
+    def _walk(self, path: Path, depth: int | None, at: When | None) -> list[Info]:
+        with contextlib.closing(_child.Channel(self._login)) as channel:
+            top = encode_path(self._strip_protocol(path))
+            parts = channel.parts("walk", path=top, depth=depth, at=_pin(at) or self._at)
+            return [decode_info(fields) for entries, _ in parts for fields in entries]
+
+    def _match(self, path: Any) -> list[str]:
+        """Expands patterns. A path that exists is taken literally, so that `a[1]` cannot remove or move `a1`."""
+        found: list[str] = []
+        for pattern in self._strip_protocol(path if isinstance(path, list) else [path]):
+            found += self.glob(pattern) if has_magic(pattern) and not self.exists(pattern) else [pattern]
+        if not found and path != []:
+            raise FileNotFoundError(errno.ENOENT, f"{path}: nothing matches")
+        return found
+
+    def _with_parents(self, path: str, create: Callable[[], object], source: Path | None = None) -> None:
+        """Users of object stores expect no directories, so a missing one is created."""
+        try:
+            create()
+            return
+        except FileNotFoundError:
+            if source is not None and not self.exists(source):
+                raise
+        self.makedirs(self._parent(path), exist_ok=True)
+        create()
+
+    def _ensure_current(self, at: When | None = None) -> None:
+        if self._at is not None or at is not None:
+            raise OSError(errno.EROFS, "the past is read-only; use a filesystem without `at`")
+
+
+def _pin(when: When | None) -> At:
+    if when is None:
+        return None
+    return when.astimezone().isoformat() if isinstance(when, datetime) else when, time.time_ns() // 1000
+
+
+def _as_text(path: Any) -> Any:
+    """fsspec treats only a str as a single source or target."""
+    return [os.fspath(item) for item in path] if isinstance(path, list | tuple) else os.fspath(path)
+
+
+def _outermost(paths: list[str]) -> list[str]:
+    """Drops the paths that lie below another."""
+    unique = dict.fromkeys(paths)
+    return [path for path in unique if not any(str(above) in unique for above in PurePosixPath(path).parents)]
+
+
+def _without_special_files(plan: Plan) -> list[tuple[str, str]]:
+    special = {path for path, info in plan.listed.items() if info["type"] in ("link", "other")}
+    for source in special.intersection(source for source, _ in plan.pairs):
+        warnings.warn(f"skipped {source}: it is a symlink or a special file; use the kfs command", stacklevel=3)
+    return [pair for pair in plan.pairs if pair[0] not in special]
+
+
+def _copy(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:
+    while block := source.read(_BLOCK_BYTES):
+        target.write(block)
+        callback.relative_update(len(block))
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, _MISSING):
+        raise error

@@ -1,0 +1,139 @@
+"""A seekable file that downloads only what is read, and streams once it is read in order."""
+
+import errno
+import io
+from typing import Any
+
+from ._child import Channel, Login
+from ._errors import FileChangedError
+from ._records import At, Info, decode_info, encode_path
+
+_BUFFER_BYTES = 16 << 10
+_CHUNK_BYTES = 512 << 10
+#: Read-ahead starts after this many adjacent requests, so that two neighbouring Parquet columns do not trigger it.
+_ADJACENT_REQUESTS = 2
+_READ_AHEAD_FACTOR = 4
+#: After this many bytes in order, one request covers the rest of the file.
+_STREAM_AFTER_BYTES = 8 << 20
+
+
+class Reader(io.BufferedReader):
+    """The version that a file had when it was opened. A read returns its bytes, or raises `FileChangedError`."""
+
+    def __init__(self, login: Login, path: str, at: At) -> None:
+        download = self._download = _Download(login, path, at)
+        super().__init__(download, _BUFFER_BYTES)
+        self.path, self.details, self.size = path, download.info, download.info["size"]
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        # An exact size takes one request and one allocation.
+        rest = max(0, self.size - self.tell())
+        return super().read(rest if size is None or size < 0 else min(size, rest))
+
+    def read_ahead_to_end(self) -> None:
+        """Announces that the rest of the file will be read in order, which saves a few round trips."""
+        self._download.reads_to_end = True
+
+
+class _Download(io.RawIOBase):
+    mode = "rb"
+    reads_to_end = False
+
+    def __init__(self, login: Login, path: str, at: At) -> None:
+        self._login, self._path, self._at = login, path, at
+        self._position = self._run_start = self._adjacent_requests = 0
+        self._channel: Channel | None = None
+        self.info = self._open()[1]
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        position = offset + (0, self._position, self.info["size"])[whence]
+        if position < 0:
+            raise OSError(errno.EINVAL, f"{self._path}: cannot seek before the start of the file")
+        self._position = position
+        return position
+
+    def readinto(self, buffer: Any, /) -> int:
+        rest = memoryview(buffer).cast("B")[: max(0, self.info["size"] - self._position)]
+        offset, size = self._position, len(rest)
+        channel = self._connect()
+        try:
+            while rest:
+                if offset != self._next or offset == self._end:
+                    self._request(channel, offset, len(rest))
+                count = self._receive(channel, rest)
+                offset, rest = offset + count, rest[count:]
+        except BaseException:
+            # The socket may be in the middle of a frame.
+            channel.close()
+            raise
+        self._position = offset
+        return size
+
+    def close(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+        super().close()
+
+    def _open(self) -> tuple[Channel, Info]:
+        channel = self._channel = Channel(self._login)
+        # The reply in progress: the offsets of its next byte and its end, and what is left of its current frame.
+        self._next = self._end = -1
+        self._frame_bytes, self._is_replying = 0, False
+        try:
+            return channel, decode_info(channel.call("open", path=encode_path(self._path), at=self._at))
+        except BaseException:
+            channel.close()
+            raise
+
+    def _connect(self) -> Channel:
+        """Opens the same version again after an error, Ctrl-C or a fork."""
+        if self._channel is not None and not self._channel.closed:
+            return self._channel
+        changed = FileChangedError(errno.ESTALE, f"{self._path}: changed since it was opened; open it again")
+        try:
+            channel, info = self._open()
+        except FileNotFoundError:
+            raise changed from None
+        if info["content_id"] != self.info["content_id"]:
+            channel.close()
+            raise changed
+        return channel
+
+    def _request(self, channel: Channel, offset: int, size: int) -> None:
+        if offset == self._next:
+            self._adjacent_requests += 1
+        else:
+            self._run_start, self._adjacent_requests = offset, 0
+        # BufferedReader follows a large read with one that fills its buffer.
+        end, run = offset + size + _BUFFER_BYTES, offset - self._run_start
+        is_sequential = self._adjacent_requests >= _ADJACENT_REQUESTS
+        if self.reads_to_end or (is_sequential and run >= _STREAM_AFTER_BYTES):
+            end = self.info["size"]
+        elif is_sequential:
+            end = max(end, offset + _READ_AHEAD_FACTOR * run)
+            end += -end % _CHUNK_BYTES
+        self._next, self._end = offset, min(end, self.info["size"])
+        # A new request cancels the previous one, whose remaining frames come first.
+        channel.send("read", start=self._next, end=self._end)
+        while self._is_replying:
+            channel.read(self._frame_bytes)
+            header, self._frame_bytes = channel.receive()
+            self._is_replying = "part" in header
+        self._is_replying = True
+
+    def _receive(self, channel: Channel, buffer: memoryview) -> int:
+        if self._frame_bytes == 0:
+            header, self._frame_bytes = channel.receive()
+            if "part" not in channel.check(header):
+                raise OSError(errno.EIO, f"{self._path}: the content ends before the file's size; open it again")
+        count = min(len(buffer), self._frame_bytes)
+        channel.read_into(buffer[:count])
+        self._frame_bytes -= count
+        self._next += count
+        return count

@@ -1,0 +1,136 @@
+"""Threads, forks, signals and the child's lifetime."""
+
+import multiprocessing
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import BOUND_SECS, MIB, child_pid, is_running, noise, process_state, start_python, wait_until
+
+import kfs
+
+
+def test_threads_and_instances_share_one_child(fs, top):
+    def work(number):
+        own = kfs.KfsFileSystem() if number % 2 else fs
+        content = noise(number * 20_000, number)
+        own.pipe(f"{top}/{number}", content)
+        assert own.cat(f"{top}/{number}") == content
+        return child_pid(own)
+
+    with ThreadPoolExecutor(16) as pool:
+        assert set(pool.map(work, range(48))) == {child_pid(fs)}
+
+
+def test_a_fork_reads_inherited_files_and_leaves_the_parents_alone(fs, top):
+    fs.pipe(f"{top}/input", noise(MIB))
+    code = """
+        top = sys.argv[1]
+        content, parents_child = fs.cat(f"{top}/input"), child_pid()
+        reader, writer = fs.open(f"{top}/input"), fs.open(f"{top}/output", "wb")
+        start = reader.read(10)
+        writer.write(b"parent")
+        if os.fork() == 0:
+            assert start + reader.read() == content and child_pid() != parents_child
+            try:
+                writer.close()
+            except ConnectionError:
+                sys.exit(0)
+            sys.exit(1)
+        assert os.wait()[1] == 0 and not fs.exists(f"{top}/output")
+        assert start + reader.read() == content and child_pid() == parents_child
+        writer.close()
+    """
+    with start_python(code, top) as process:
+        assert process.wait(BOUND_SECS) == 0
+    assert fs.cat(f"{top}/output") == b"parent"
+
+
+def read_in_worker(fs, path):
+    return fs.cat(path), child_pid(fs)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_multiprocessing(fs, top, method):
+    files = {f"{top}/{number}": b"%d" % number for number in range(6)}
+    fs.pipe(files)
+    with multiprocessing.get_context(method).Pool(2) as pool:
+        contents, pids = zip(*pool.starmap(read_in_worker, [(fs, path) for path in files]), strict=True)
+    assert list(contents) == list(files.values())
+    wait_until(lambda: not any(map(is_running, pids)))
+
+
+def test_ctrl_c_interrupts_a_call_and_spares_the_child(fs, top):
+    fs.pipe(f"{top}/file", noise(MIB))
+    code = """
+        import signal
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        content, file = fs.cat(sys.argv[1]), fs.open(sys.argv[1])
+        print(child_pid())
+        input()
+        try:
+            print("reading")
+            file.read()
+        except KeyboardInterrupt:
+            print("interrupted")
+        print(file.read() == content, child_pid())
+    """
+    with start_python(code, f"{top}/file") as process:
+        child = int(process.stdout.readline())
+        os.kill(child, signal.SIGSTOP)
+        try:
+            wait_until(lambda: process_state(child) == "T")
+            print(file=process.stdin, flush=True)
+            assert process.stdout.readline() == "reading\n"
+            wait_until(lambda: process_state(process.pid) == "S")
+            os.killpg(process.pid, signal.SIGINT)
+            assert process.stdout.readline() == "interrupted\n"
+        finally:
+            os.kill(child, signal.SIGCONT)
+        assert process.stdout.readline() == f"True {child}\n"
+
+
+def test_a_killed_child_gives_errors_and_then_a_new_connection(fs, top):
+    content = noise(MIB)
+    fs.pipe({f"{top}/input": content, f"{top}/output": b"old"})
+    reader, writer, files = fs.open(f"{top}/input"), fs.open(f"{top}/output", "wb"), fs.finished_files(top)
+    writer.write(b"new")
+    child = child_pid(fs)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(next, files)
+        os.kill(child, signal.SIGKILL)
+        for call in (waiting.result, reader.read, writer.close):
+            with pytest.raises(ConnectionError, match="killed by signal 9"):
+                call()
+    assert reader.read() == content
+    assert fs.cat(f"{top}/output") == b"old"
+    assert child_pid(fs) != child
+
+
+ENDINGS = {
+    "exit": "sys.exit()",
+    "exception": "raise SystemExit('failed')",
+    "kill": "os.kill(os.getpid(), 9)",
+    # This fork skips Python's hooks, so the copy keeps the control socket open.
+    "kill after a fork in C": "import ctypes; os.kill(os.getpid(), 9) if ctypes.PyDLL(None).fork() else input()",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_neither_the_child_nor_an_upload_outlives_python(dev, fs, top, ending):
+    fs.pipe(f"{top}/file", b"old")
+    code = f"""
+        file = fs.open(sys.argv[1], "w")
+        file.write(os.urandom(2 << 20).hex())
+        print(child_pid())
+        {ENDINGS[ending]}
+    """
+    with start_python(code, f"{top}/file") as process:
+        child = int(process.stdout.readline())
+        process.wait(BOUND_SECS)
+        wait_until(lambda: not is_running(child))
+        process.stdin.write("\n" if "fork" in ending else "")
+    assert fs.cat(f"{top}/file") == b"old"
+    assert os.listdir(f"{dev.mount}{top}") == ["file"]
