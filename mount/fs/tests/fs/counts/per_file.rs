@@ -207,8 +207,8 @@ async fn assert_copied(cluster: &TestCluster, dir: u64, files: u64) {
 
 #[kfs_macros::simulated_test]
 async fn copies_wait_rarely_unless_the_server_is_older() {
-    const FILES: u64 = 50;
-    for (version, expected) in [(6, 0..=FILES / 10), (5, FILES..=FILES + 5)] {
+    const FILES: u64 = 120;
+    for (version, expected) in [(6, 0..=FILES / 10), (5, FILES..=FILES + FILES / 10)] {
         let cluster = TestCluster::at_version(version).await;
         limit(&cluster, PLENTY).await;
         let fs = as_mount(cluster.fs().await);
@@ -247,7 +247,9 @@ async fn copies_of_two_mounts_fill_the_quota_and_none_is_refused_later() {
 
 #[kfs_macros::simulated_test]
 async fn an_unsent_copy_survives_a_lowered_quota() {
-    let cluster = limited(PLENTY).await;
+    let cluster = TestCluster::with_durable_log().await;
+    let limit = async |bytes| cluster.quota(Quota { bytes: Some(bytes), inodes: None }).await;
+    limit(PLENTY).await;
     let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let fs = as_mount(fs);
     let from = folder(&fs, mkdir(&fs, ROOT, "from").await, 3, COPY).await;
@@ -256,7 +258,7 @@ async fn an_unsent_copy_survives_a_lowered_quota() {
     settle(&fs).await;
     held.send_replace(true);
     assert_eq!(waited(&fs, copy_all(&fs, from, second, 3)).await, (3, 0));
-    limit(&cluster, 1).await;
+    limit(1).await;
     held.send_replace(false);
     settle(&fs).await;
     assert_copied(&cluster, second, 3).await;
@@ -304,6 +306,8 @@ async fn links_to_files_of_another_mount_wait_rarely() {
     // From the second day on, each file has its own lease.
     for day in 1..=3 {
         let (fs, other) = (&mounts[day % 2], &mounts[1 - day % 2]);
+        // The other mount's burst ends, but it keeps its delegations.
+        tokio::time::sleep(Duration::from_secs(2)).await;
         let (linked, waits) = waited(fs, link_tree(fs, top, &format!("day {day}"))).await;
         println!("{} links on day {day}: {waits} waits", DIRS * FILES_PER_DIR);
         assert!(waits <= DIRS * FILES_PER_DIR / 10);
