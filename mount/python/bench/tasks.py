@@ -46,6 +46,9 @@ class Tasks:
         return lambda: fs.pipe_file(f"{self.top}/large", content)
 
     def prepare_column(self):
+        # The first read imports more modules.
+        pq.write_table(pa.table({"a": [1]}), "warm-up.parquet")
+        pq.read_table("warm-up.parquet")
         fs = self.connect()
         return lambda: pq.read_table(f"{self.top}/wide.parquet", filesystem=fs, columns=["c7"])
 

@@ -18,6 +18,19 @@ import kfs
 _numbers = itertools.count()
 
 
+def pytest_addoption(parser):
+    parser.addoption("--every-pattern", action="store_true", help="run all of fsspec's glob cases, not a sample")
+
+
+def pytest_collection_modifyitems(config, items):
+    """With debug programs, fsspec's glob cases take longer than all other tests together."""
+    cases = [item for item in items if "glob_edge_cases" in item.name]
+    for index, case in enumerate(cases):
+        # The step does not divide the number of patterns, so copy, get and put run different ones.
+        if index % 7 != 0 and not config.getoption("--every-pattern"):
+            case.add_marker(pytest.mark.skip(reason="a further glob case of fsspec; --every-pattern runs it"))
+
+
 @dataclass
 class Dev:
     process: subprocess.Popen

@@ -122,12 +122,12 @@ def test_memory_does_not_grow_with_the_file(top):
                     file.write(os.urandom(1 << 20))
             print(child_pid())
             input()
-        write(64)
-        write(256)
+        write(48)
+        write(176)
     """
     with start_python(code, f"{top}/file") as process:
         peaks = []
         for _ in range(2):
             peaks.append(peak_memory(int(process.stdout.readline())) + peak_memory(process.pid))
             print(file=process.stdin, flush=True)
-    assert peaks[1] - peaks[0] < 96 * MIB
+    assert peaks[1] - peaks[0] < 64 * MIB
