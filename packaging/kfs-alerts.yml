@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "The kfs server {{ $labels.instance }} logged errors. Read its log."
       - alert: KfsDiskLow
-        expr: kfs_disk_available_bytes / kfs_disk_size_bytes < 0.1
+        expr: kfs_disk_available_bytes / kfs_disk_size_bytes < 0.1 or kfs_server_metadata_free_ratio < 0.1
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -166,8 +166,13 @@ pub(crate) fn join_with_objects(
     Ok(identity)
 }
 
-/// Creates the directory, or checks that it is empty apart from `lost+found`.
+/// Creates the directory, or checks that it is empty apart from `lost+found`. It must be able to keep the key private.
 pub(crate) fn make_empty(path: &Path) -> Result<(), DataError> {
+    create_or_expect_empty(path)?;
+    ensure_private(&path.join("cluster.key"))
+}
+
+fn create_or_expect_empty(path: &Path) -> Result<(), DataError> {
     match std::fs::read_dir(path) {
         Ok(mut entries) => {
             if path.join("server.toml").exists() {
@@ -194,7 +199,6 @@ fn is_content(entry: std::io::Result<std::fs::DirEntry>) -> bool {
 
 /// Writes the files of a new data directory, and removes them again on failure.
 fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<(), DataError> {
-    ensure_private(&path.join("cluster.key"))?;
     if let Some(location) = objects {
         create_bucket_prefix(location, identity.server)?;
     }

@@ -51,7 +51,7 @@ pub trait Databases: Send + Sync {
         None
     }
 
-    /// The file and the reason, if a verification in the background has found damage.
+    /// The file and the reason, if an open database has been found damaged.
     fn damage(&self) -> Option<(PathBuf, String)> {
         None
     }

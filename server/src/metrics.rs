@@ -92,6 +92,10 @@ impl Source for ServerMetrics {
             let help = "Age of the oldest change that waits for a checkpoint.";
             scrape.gauge("kfs_server_checkpoint_age_seconds", help, progress.unsaved_for.as_secs_f64());
             scrape.gauge("kfs_server_sessions", "Open client sessions.", progress.sessions as f64);
+            if let Some(ratio) = progress.metadata_free_ratio {
+                let help = "Part of the metadata disk that is free and not held back for deletions.";
+                scrape.gauge("kfs_server_metadata_free_ratio", help, ratio);
+            }
             if let Some(stored) = self.server.get().and_then(|(probe, _)| probe.storage()) {
                 storage::collect(&stored, scrape);
             }

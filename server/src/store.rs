@@ -350,9 +350,10 @@ impl DatabaseFile {
     }
 
     fn database_error(&self, tried: &'static str, error: &redb::Error) -> StoreError {
-        match is_damage(error) {
-            true => self.error(tried, &format!("the file is damaged ({error}); {REPAIR}")),
-            false => self.error(tried, error),
+        let found = self.disk.databases.damage().filter(|(path, _)| *path == self.path).map(|(_, reason)| reason);
+        match found.or(is_damage(error).then(|| error.to_string())) {
+            Some(reason) => self.error(tried, &format!("the file is damaged ({reason}); {REPAIR}")),
+            None => self.error(tried, error),
         }
     }
 

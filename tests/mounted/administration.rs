@@ -89,8 +89,12 @@ fn a_disk_full_of_small_files_takes_writes_again_once_a_user_is_removed() {
     ["bob", "ann"].iter().for_each(|user| cluster.user_add(user).unwrap());
     let fitted = (0..40).take_while(|round| put_small_files(&cluster, "bob", 400, &format!("/{round}"))).count();
     assert!((3..40).contains(&fitted), "{fitted} uploads fitted");
-    // History is protected, so deleting only adds metadata.
-    cluster.kfs("bob", &["rm", "-r", "/0", "/1"]).finish().unwrap();
+    // History is protected, so all of this only adds metadata.
+    let mount = cluster.mount("bob").unwrap();
+    let churn = r#"for round in $(seq 40); do chmod -R "7$((round % 2))0" . 2>&1 || exit 0; done; exit 1"#;
+    assert!(sh(mount.path(), churn, &[]).unwrap().contains("No space left"));
+    sh(mount.path(), "rm -r ./*; sync .", &[]).unwrap();
+    mount.unmount().unwrap();
 
     cluster.server_command(&["user", "remove", "bob", "--yes"]).finish().unwrap();
     let mut tries = 0..;

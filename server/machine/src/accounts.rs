@@ -94,6 +94,8 @@ pub enum AccountRecord {
     /// The session's partition, from machine version 4: frees these chunks, because its user has too many unused
     /// uploads.
     DiscardUploads { session: SessionId, chunks: Vec<ChunkName> },
+    /// Every partition, from machine version 6: whether the metadata disk has only the space left that deletions need.
+    Exhausted { is_exhausted: bool },
 }
 
 impl Accounts {

@@ -94,6 +94,8 @@ pub enum Feature {
     ReservedClones,
     /// A session can acquire the delegation of a file with links in several directories.
     AcquiredFiles,
+    /// An exhausted metadata disk accepts only deletions.
+    ExhaustedDisk,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -130,7 +132,7 @@ impl Feature {
             Self::FeedDetails => 4,
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
-            Self::ReservedClones | Self::AcquiredFiles => 6,
+            Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

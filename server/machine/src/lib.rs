@@ -66,6 +66,7 @@ pub use rows::{StoredUsage, add_usage, file_count};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;
+pub use tree::is_marked_exhausted;
 
 use accounts::{Accounts, Preflights, Relocations, Revocation};
 use clients::Clients;

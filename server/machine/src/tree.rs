@@ -25,7 +25,8 @@ pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges
 pub(super) use modifiers::{check_precondition, upload_with};
 pub(super) use orphans::{free_orphans, namespace_has_orphans};
 pub(super) use replay::check_replay;
-pub(super) use space::{check_metadata_space, is_blocked_by_history};
+pub use space::is_marked_exhausted;
+pub(super) use space::{check_metadata_space, is_blocked_by_history, is_exhausted, mark_exhausted};
 pub(super) use upload::ensure_root;
 pub(super) use view::{NoOthers, Others, view};
 pub(super) use xattr_quota::{begin_charging_xattrs, charge_older_xattrs, xattr_cursor_key};

@@ -35,6 +35,10 @@ impl Base {
         Ok(Base { dir: dir.to_owned(), manifest, trusted_until })
     }
 
+    pub fn is_trusted(&self) -> bool {
+        self.trusted_until.is_some()
+    }
+
     pub fn distrusted(self) -> Base {
         Base { trusted_until: None, ..self }
     }

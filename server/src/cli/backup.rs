@@ -157,6 +157,9 @@ fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
 }
 
 fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Manifest> {
+    if base.as_ref().is_some_and(Base::is_trusted) {
+        errln!("content that the earlier backup has is linked without reading it; --verify reads it");
+    }
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let backup = Backup::open(dest, &setting.data, setting.key_file.as_deref(), log)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;

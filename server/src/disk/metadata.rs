@@ -28,6 +28,8 @@ pub(crate) struct MetadataDisk {
     needs_ballast: bool,
     measured: Option<Instant>,
     is_full: bool,
+    /// Changes that a full disk accepts have used a quarter of the reserve.
+    is_exhausted: bool,
     outlook: Outlook,
 }
 
@@ -48,6 +50,7 @@ impl MetadataDisk {
             needs_ballast: true,
             measured: None,
             is_full: false,
+            is_exhausted: false,
             outlook: Outlook::default(),
         };
         if let Some(space) = metadata.space() {
@@ -58,6 +61,15 @@ impl MetadataDisk {
 
     pub fn is_full(&self) -> bool {
         self.is_full
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.is_exhausted
+    }
+
+    /// The part of the disk that is free and not held back for deletions.
+    pub fn free_ratio(&self) -> Option<f64> {
+        self.space().map(|space| space.given(self.outlook).free_bytes as f64 / space.total_bytes as f64)
     }
 
     pub fn ensure_undamaged(&self) -> Result<(), DataError> {
@@ -88,6 +100,7 @@ impl MetadataDisk {
         let Some(space) = self.space() else { return };
         let space = space.without(unsaved.row_bytes);
         let was_full = std::mem::replace(&mut self.is_full, space.given(self.outlook).level() == DiskSpace::Full);
+        self.is_exhausted = space.given(self.outlook).free_bytes < reserve_bytes(space.total_bytes) / 4 * 3;
         if self.is_full && !was_full {
             let dir = self.state_dir.display();
             tracing::error!(

@@ -27,7 +27,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 const PAGES_PER_BACKGROUND_READ: usize = 256;
 
 /// The background verification of one server's databases.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Background {
     /// Files take turns, so that a hard disk reads in sequence.
     turn: Mutex<()>,
@@ -43,14 +43,16 @@ pub(super) fn open(
 ) -> Result<Database, DatabaseError> {
     // Commands such as `check` renew the hashes, but leave none in a backup or under a new database's temporary name.
     let saves_hashes = path.try_exists()? && (background.is_some() || saved_hashes::exist(path));
-    if let Some((hashes, background)) = saved_hashes::take(path).zip(background)
-        && let Ok((database, file)) = open_with(path, cache_bytes, Some(hashes), true)
+    let hashes = saved_hashes::take(path).filter(|_| background.is_some());
+    let resumed = hashes.and_then(|hashes| open_with(path, cache_bytes, Some(hashes), true).ok());
+    let is_resumed = resumed.is_some();
+    let (database, file) = resumed.map_or_else(|| open_with(path, cache_bytes, None, saves_hashes), Ok)?;
+    if let Some(background) = background.map(|background| file.background.get_or_init(|| background.clone()).clone())
+        && is_resumed
     {
-        let background = background.clone();
         std::thread::Builder::new().name("kfs-verify".into()).spawn(move || background.verify(&file))?;
-        return Ok(database);
     }
-    Ok(open_with(path, cache_bytes, None, saves_hashes)?.0)
+    Ok(database)
 }
 
 fn open_with(
@@ -71,6 +73,7 @@ fn open_with(
         file: FileBackend::new(file)?,
         hashes: Mutex::new(hashes.unwrap_or_default()),
         saves_hashes: AtomicBool::new(false),
+        background: OnceLock::new(),
     });
     let database = builder.create_with_backend(Backend(file.clone()))?;
     // Only now, because a failed verification closes the file too, and has hashed its damaged pages.
@@ -84,7 +87,7 @@ impl Background {
         let pages = file.hashes().len();
         let mut starts = (0..pages).step_by(PAGES_PER_BACKGROUND_READ);
         if let Some(page) = starts.find_map(|first| file.changed_page_from(first)) {
-            self.damage.get_or_init(|| (file.path.clone(), file.report_damage(page)));
+            file.report_damage(page);
         }
     }
 }
@@ -106,6 +109,8 @@ struct VerifiedFile {
     hashes: Mutex<Hashes>,
     /// Cleared by damage and by failed writes, so that the next start verifies the whole file.
     saves_hashes: AtomicBool,
+    /// Is told of damage once the file is open.
+    background: OnceLock<Arc<Background>>,
 }
 
 #[derive(Debug)]
@@ -151,11 +156,14 @@ impl VerifiedFile {
         data.chunks(PAGE_BYTES).map(|page| is_read.then(|| PageHash::of(page))).collect()
     }
 
-    /// Logs the damage, because redb passes the reason only to one caller and fails all later calls without it.
+    /// Records the damage, because redb passes the reason only to one caller and fails all later calls without it.
     fn report_damage(&self, page: usize) -> String {
         self.saves_hashes.store(false, Ordering::SeqCst);
         let reason = format!("page {page} has changed on the disk");
         tracing::error!("{} is damaged: {reason}; {REPAIR}", self.path.display());
+        if let Some(background) = self.background.get() {
+            background.damage.get_or_init(|| (self.path.clone(), reason.clone()));
+        }
         reason
     }
 

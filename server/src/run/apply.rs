@@ -357,6 +357,10 @@ impl Apply {
             self.metadata_disk.ensure_undamaged()?;
             self.state.reclaimer.run_if_due(&mut self.partitions, &mut self.metadata_disk, &self.packs, now)?;
             self.measure_disk(now);
+            // Simulated disks have no size.
+            if self.may_append() && !self.inline {
+                self.state.reclaimer.announce(&mut self.partitions, self.metadata_disk.is_exhausted(), &self.own, now);
+            }
         }
         self.take_due_checkpoints(now);
         let due = self.send_due_records(now);

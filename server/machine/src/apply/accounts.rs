@@ -10,7 +10,7 @@ use crate::features::Feature;
 use crate::notice::{Notice, StatusRequest};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
-use crate::transfers;
+use crate::{transfers, tree};
 use bytes::Bytes;
 use proto::RunId;
 use proto::frame::Frame;
@@ -83,6 +83,14 @@ impl Machine {
                     .free_dormant_files(txn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
             AccountRecord::DiscardUploads { session, chunks } => transfers::discard(txn, session, chunks),
+            AccountRecord::Exhausted { .. } if !txn.ctx.has(Feature::ExhaustedDisk) => {}
+            AccountRecord::Exhausted { is_exhausted } => {
+                tree::mark_exhausted(txn, is_exhausted);
+                let sessions = &mut self.clients.sessions;
+                let held = sessions.live().values().flat_map(|session| session.delegations.held.keys().copied());
+                let recalled = held.filter(|_| is_exhausted).collect();
+                sessions.recall(txn, &recalled);
+            }
             AccountRecord::Erase { home } => {
                 accounts::erase_step(txn, &self.clients.sessions, &mut self.retention, home)
             }

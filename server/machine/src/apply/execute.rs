@@ -13,7 +13,7 @@ use crate::tree::{self, Others};
 use crate::{Machine, history, locks};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{FileKind, Lease, Op, Outcome, Refusal, Response, Upload};
+use proto::message::{FileKind, HistoryRequest, Lease, Op, Outcome, Refusal, Response, Upload};
 use proto::planted::{Bug, planted};
 use std::collections::BTreeSet;
 
@@ -72,6 +72,9 @@ impl Machine {
             }
             Command::BeginRelocation { pass, linked } => (self.relocations.begin(txn, *pass, linked), Bytes::new()),
             Command::Burst(step) => (bursts.burst_call(txn, sessions, queue, *step), Bytes::new()),
+            Command::History(HistoryRequest::CreateSnapshot { .. }) if tree::is_exhausted(txn) => {
+                (Err(Refusal::NoSpace), Bytes::new())
+            }
             Command::History(request) => {
                 respond(self.retention.guarded_history_request(txn, sessions, request).map(Response::History))
             }
@@ -227,7 +230,7 @@ fn perform_all(
     };
     let (at, time, request_at, allowance) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.allowance);
     let (result, payload) =
-        match tree::check_precondition(txn, request).and_then(|()| tree::check_metadata_space(&txn.ctx, request)) {
+        match tree::check_precondition(txn, request).and_then(|()| tree::check_metadata_space(txn, request)) {
             Ok(()) => perform(txn, op, request.modifier()),
             Err(refusal) => (Err(refusal), Bytes::new()),
         };

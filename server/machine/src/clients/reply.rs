@@ -77,11 +77,13 @@ impl Clients {
             return Vec::new();
         }
         let is_ending = delegations.end_deadline.is_some();
+        let is_exhausted = crate::tree::is_exhausted(txn);
         let mut delegated = Vec::new();
         for lease in leased {
             if self.sessions.delegated().holder(lease) != Some(id) {
                 let is_free = || {
                     !is_ending
+                        && !is_exhausted
                         && !self.queue.is_contended(&self.sessions, txn.ctx.now, lease)
                         && self.is_exclusive_to(lease, id)
                 };

@@ -456,6 +456,23 @@ fn an_idle_partition_needs_ticks_while_the_disk_is_full() {
 }
 
 #[test]
+fn an_exhausted_disk_accepts_only_deletions() {
+    let mut world = World::new();
+    world.server_record(ServerRecord::Version { version: 6 });
+    let mut a = world.open(1);
+    world.mkfile(&mut a, ROOT, "a");
+    world.append_ms += 500;
+    world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Full });
+    world.call(&mut a, rename((ROOT, "a"), (ROOT, "b"))).expect("a full disk still renames");
+    world.apply_account_record(&crate::AccountRecord::Exhausted { is_exhausted: true });
+    assert_eq!(world.call(&mut a, rename((ROOT, "b"), (ROOT, "c"))), Err(Refusal::NoSpace));
+    world.apply_account_record(&crate::AccountRecord::Exhausted { is_exhausted: false });
+    world.call(&mut a, rename((ROOT, "b"), (ROOT, "c"))).expect("renames again");
+    world.apply_account_record(&crate::AccountRecord::Exhausted { is_exhausted: true });
+    world.call(&mut a, unlink(ROOT, "c")).expect("deletes");
+}
+
+#[test]
 fn a_full_disk_accepts_only_acknowledged_writes() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(1), world.open(2));

@@ -3,8 +3,9 @@
 use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::history;
-use crate::rows::{ExtentRow, RequestContext, Transaction};
-use proto::message::{HistoryPressure, Op, Refusal, Resource};
+use crate::kv::Kv;
+use crate::rows::{ExtentRow, Key, Transaction, table};
+use proto::message::{HistoryPressure, Op, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 
 /// Checks that the reservation, quota and disk allow adding `amount - covered`. `covered` gives the overwritten part,
@@ -34,14 +35,35 @@ pub(super) fn check_space(
 }
 
 /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
-pub fn check_metadata_space(ctx: &RequestContext, request: &ClientRequest) -> Result<(), Refusal> {
-    let is_new = !request.local && request.seen.is_none() && request.modifier().is_none();
-    let is_full = ctx.allowance.disk_full && ctx.has(Feature::FullDiskRefusesMetadata);
-    if is_full && is_new && request.op().is_some_and(Op::adds_unreserved_metadata) {
-        Err(Refusal::NoSpace)
-    } else {
-        Ok(())
+pub fn check_metadata_space(txn: &mut Transaction, request: &ClientRequest) -> Result<(), Refusal> {
+    let is_full = txn.ctx.allowance.disk_full && txn.ctx.has(Feature::FullDiskRefusesMetadata);
+    if !is_full || request.local || request.seen.is_some() {
+        return Ok(());
     }
+    match request.op() {
+        Some(op) if request.modifier().is_none() && op.adds_unreserved_metadata() => Err(Refusal::NoSpace),
+        Some(Op::Upload(Upload::Setattr { .. } | Upload::Rename { .. })) if is_exhausted(txn) => Err(Refusal::NoSpace),
+        _ if request.is_acquire() && is_exhausted(txn) => Err(Refusal::Conflict),
+        _ => Ok(()),
+    }
+}
+
+/// Whether the full disk has only the space left that deletions need. Changes that just add history are then refused,
+/// and nothing is delegated, so that mounts cannot complete them locally.
+pub fn is_exhausted(txn: &mut Transaction) -> bool {
+    txn.ctx.allowance.disk_full && is_marked_exhausted(txn.rows.kv())
+}
+
+pub fn is_marked_exhausted(kv: &mut dyn Kv) -> bool {
+    kv.get(&exhausted_key()).is_some()
+}
+
+pub fn mark_exhausted(txn: &mut Transaction, is_exhausted: bool) {
+    if is_exhausted { txn.rows.put(&exhausted_key(), &true) } else { txn.rows.delete(&exhausted_key()) }
+}
+
+fn exhausted_key() -> Vec<u8> {
+    Key::new(table::META).bytes(b"exhausted").done()
 }
 
 /// Refuses new content while protected history is far over its limit. A restore only references stored content.

@@ -7,12 +7,15 @@ use crate::disk::Outlook;
 use crate::disk::metadata::MetadataDisk;
 use crate::error::ServerError;
 use crate::packs::Packs;
+use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
+use kfs_machine::{AccountRecord, Feature};
 use proto::message::DiskSpace;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(250);
 /// Deleting a file adds about 1 kB of history and feed rows.
 const DELETION_BYTES_PER_FILE: u64 = 1280;
 const PAUSE_PER_COMPACTION_TIME: u32 = 9;
@@ -21,9 +24,28 @@ const PAUSE_PER_COMPACTION_TIME: u32 = 9;
 pub(super) struct Reclaimer {
     next_survey: Option<Instant>,
     next_compaction: Option<Instant>,
+    next_announcement: Option<Instant>,
 }
 
 impl Reclaimer {
+    /// Tells the state machines of a full disk whether it is exhausted. Only the active server calls this.
+    pub fn announce(&mut self, partitions: &mut [Partition], is_exhausted: bool, own: &OwnRecords, now: Instant) {
+        if self.next_announcement > Some(now) {
+            return;
+        }
+        for Partition { number, machine, store, tick_in_flight, .. } in partitions {
+            // While a tick is in flight Kafka may be down, and records would pile up.
+            if machine.is_disk_full()
+                && tick_in_flight.is_none()
+                && Feature::ExhaustedDisk.is_in(machine.version())
+                && kfs_machine::is_marked_exhausted(store) != is_exhausted
+            {
+                drop(own.append_body(*number, &AccountRecord::Exhausted { is_exhausted }));
+                self.next_announcement = Some(now + ANNOUNCEMENT_INTERVAL);
+            }
+        }
+    }
+
     pub fn run_if_due(
         &mut self,
         partitions: &mut [Partition],

@@ -52,6 +52,8 @@ impl Description {
             AccountRecord::FreeDormantFiles { namespace } => {
                 Description::new("free-dormant-files").with("of", namespace.0)
             }
+            AccountRecord::Exhausted { is_exhausted: true } => Description::new("disk-exhausted"),
+            AccountRecord::Exhausted { is_exhausted: false } => Description::new("disk-not-exhausted"),
             AccountRecord::Conditions { .. } => Description::new("server-conditions"),
             AccountRecord::DiscardUploads { chunks, .. } => {
                 Description::new("discard-uploads").with("chunks", chunks.len() as u64)

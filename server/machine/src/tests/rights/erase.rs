@@ -5,7 +5,7 @@ use crate::check::{StateReport, check};
 use crate::{Feature, PolicyChange, next_to_erase};
 
 impl World {
-    pub(super) fn apply_account_record(&mut self, record: &AccountRecord) {
+    pub(in crate::tests) fn apply_account_record(&mut self, record: &AccountRecord) {
         let record = self.sealed_server_body(record);
         self.effects(&record);
     }
