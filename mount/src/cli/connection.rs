@@ -138,6 +138,8 @@ pub fn with_connection<C>(
     work: impl AsyncFnOnce(&C) -> Result<()>,
     close: impl AsyncFnOnce(C),
 ) -> Result<()> {
+    // Otherwise jemalloc returns each large fetch buffer to the kernel at once.
+    proto::memory::give_back_when_idle();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
         let mut signals = Signals::listen()?;
