@@ -185,10 +185,22 @@ impl Kfs {
 
     /// Removes a file, or a directory with its contents. Removing the link to a share leaves the share's files.
     pub fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        let path = path.as_ref().as_os_str();
+        self.remove_all_until(path.as_ref(), std::future::pending())
+    }
+
+    /// Leaves the remaining files once `cancelled` completes.
+    pub(crate) fn remove_all_until(&self, path: &Path, cancelled: impl Future<Output = ()>) -> Result<()> {
+        let path = path.as_os_str();
         self.connection.run(path, async |home| {
             let tree = home.enter_parent(path).await?;
-            self.connection.namespace(&tree).durably(tree.remove(path, true)).await
+            let removal = async {
+                tokio::select! {
+                    biased;
+                    () = cancelled => anyhow::bail!("the removal was cancelled"),
+                    removed = tree.remove(path, true) => Ok(removed?),
+                }
+            };
+            self.connection.namespace(&tree).durably(removal).await
         })
     }
 

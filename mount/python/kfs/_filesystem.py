@@ -387,7 +387,7 @@ class KfsFileSystem(AbstractFileSystem):
         self._call("remove", path, recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """Removing the link to a share leaves the share's files."""
+        """Removing the link to a share leaves the share's files, unless `maxdepth` selects them."""
         self._ensure_current()
         if recursive and maxdepth is None:
             run_all(lambda top: self._call("remove", top, recursive=True), _outermost(self._match(path)))

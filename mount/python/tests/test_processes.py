@@ -9,6 +9,7 @@ import pytest
 from support import BOUND_SECS, MIB, child_pid, is_running, noise, process_state, start_python, wait_until
 
 import kfs
+from kfs._child import Channel
 
 
 def test_threads_and_instances_share_one_child(fs, top):
@@ -90,6 +91,21 @@ def test_ctrl_c_interrupts_a_call_and_spares_the_child(fs, top):
         finally:
             os.kill(child, signal.SIGCONT)
         assert process.stdout.readline() == f"True {child}\n"
+
+
+def test_an_interrupted_removal_stops(fs, top):
+    fs.pipe({f"{top}/tree/{number}": b"kept" for number in range(5)})
+    child, channel = child_pid(fs), Channel(fs._login)
+    os.kill(child, signal.SIGSTOP)
+    try:
+        channel.send("remove", path=f"{top}/tree", recursive=True)
+        # The child sees another request as it sees Ctrl-C, but can still reply.
+        channel.send("info", path=top, at=None)
+    finally:
+        os.kill(child, signal.SIGCONT)
+    assert "cancelled" in channel.receive()[0]["error"][1]
+    channel.close()
+    assert len(fs.ls(f"{top}/tree")) == 5
 
 
 def test_a_killed_child_gives_errors_and_then_a_new_connection(fs, top):

@@ -7,9 +7,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 /// Enough for the paths of a million files.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Channel(UnixStream);
 
@@ -37,12 +39,24 @@ impl Channel {
         (&self.0).write_all(&[lengths.as_flattened(), header.as_bytes()].concat())?;
         (&self.0).write_all(payload)
     }
+
+    /// Completes once Python has stopped waiting for the current request.
+    pub async fn cancelled(&self) {
+        while !self.is_cancelled() {
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether Python has sent its next request, or closed the socket.
+    fn is_cancelled(&self) -> bool {
+        recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
+    }
 }
 
 /// Sends content as parts, until Python sends its next request. That cancels a read-ahead after a seek.
 impl Write for &Channel {
     fn write(&mut self, content: &[u8]) -> io::Result<usize> {
-        if recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok() {
+        if self.is_cancelled() {
             return Err(io::Error::other("the read was cancelled"));
         }
         self.send(&json!({ "part": null }), content).map(|()| content.len())

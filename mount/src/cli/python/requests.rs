@@ -135,7 +135,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         (Request::Mkdir { path }, _) => kfs.create_dir_all(path.0)?,
         (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
         (Request::Rename { path, to }, _) => kfs.rename(path.0, to.0)?,
-        (Request::Remove { path, recursive: true }, _) => kfs.remove_all(path.0)?,
+        (Request::Remove { path, recursive: true }, _) => kfs.remove_all_until(&path.0, channel.cancelled())?,
         (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
         (Request::Open { path, at }, _) => {
             let file = view(at).open_file(&path.0)?;

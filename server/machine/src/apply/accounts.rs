@@ -83,7 +83,7 @@ impl Machine {
                     .free_dormant_files(txn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
             AccountRecord::DiscardUploads { session, chunks } => transfers::discard(txn, session, chunks),
-            AccountRecord::Exhausted { .. } if !txn.ctx.has(Feature::ExhaustedDisk) => {}
+            AccountRecord::Exhausted { .. } if !txn.ctx.has(Feature::ExhaustedDisk) || !self.is_disk_full() => {}
             AccountRecord::Exhausted { is_exhausted } => {
                 tree::mark_exhausted(txn, is_exhausted);
                 let sessions = &mut self.clients.sessions;

@@ -31,6 +31,9 @@ impl Machine {
         tree::free_orphans(txn);
         tree::charge_older_xattrs(txn);
         self.retention.expire_history(txn, &self.clients.sessions, !disk.is_enough());
+        if self.clients.quotas.is_disk_full() && disk != DiskSpace::Full && tree::is_marked_exhausted(txn.rows.kv()) {
+            tree::mark_exhausted(txn, false);
+        }
         self.clients.quotas.set_disk_full(txn, &mut self.clients.sessions, disk == DiskSpace::Full);
     }
 

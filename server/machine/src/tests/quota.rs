@@ -460,7 +460,7 @@ fn an_exhausted_disk_accepts_only_deletions() {
     let mut world = World::new();
     world.server_record(ServerRecord::Version { version: 6 });
     let mut a = world.open(1);
-    world.mkfile(&mut a, ROOT, "a");
+    let ino = world.mkfile(&mut a, ROOT, "a");
     world.append_ms += 500;
     world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Full });
     world.call(&mut a, rename((ROOT, "a"), (ROOT, "b"))).expect("a full disk still renames");
@@ -469,7 +469,12 @@ fn an_exhausted_disk_accepts_only_deletions() {
     world.apply_account_record(&crate::AccountRecord::Exhausted { is_exhausted: false });
     world.call(&mut a, rename((ROOT, "b"), (ROOT, "c"))).expect("renames again");
     world.apply_account_record(&crate::AccountRecord::Exhausted { is_exhausted: true });
+    let change = proto::message::AttrChange { size: Some(0), ..Default::default() };
+    world.call(&mut a, Op::Upload(Upload::Setattr { ino, change })).expect("truncates");
     world.call(&mut a, unlink(ROOT, "c")).expect("deletes");
+    world.append_ms += 500;
+    world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskSpace::Enough });
+    assert!(!crate::is_marked_exhausted(&mut world.kv));
 }
 
 #[test]
