@@ -91,10 +91,15 @@ fn a_disk_full_of_small_files_takes_writes_again_once_a_user_is_removed() {
     assert!((3..40).contains(&fitted), "{fitted} uploads fitted");
     // History is protected, so all of this only adds metadata.
     let mount = cluster.mount("bob").unwrap();
-    let churn = r#"for round in $(seq 40); do chmod -R "7$((round % 2))0" . 2>&1 || exit 0; done; exit 1"#;
-    assert!(sh(mount.path(), churn, &[]).unwrap().contains("No space left"));
-    sh(mount.path(), "rm -r ./*; sync .", &[]).unwrap();
+    let churn = |round: u32| {
+        let changed = cluster.shell(r#"chmod -R "$1" "$2"/0 "$2"/1"#).arg(format!("7{}0", round % 2)).arg(mount.path());
+        changed.finish()?;
+        cluster.kfs("bob", &["snapshot", "create", &format!("round{round}")]).finish()
+    };
+    let refusal = format!("{:#}", (0..40).find_map(|round| churn(round).err()).expect("the disk is exhausted"));
+    assert!(refusal.to_lowercase().contains("no space"), "{refusal}");
     mount.unmount().unwrap();
+    (0..fitted).for_each(|round| drop(cluster.kfs("bob", &["rm", "-r", &format!("/{round}")]).finish().unwrap()));
 
     cluster.server_command(&["user", "remove", "bob", "--yes"]).finish().unwrap();
     let mut tries = 0..;
@@ -133,9 +138,9 @@ fn a_backup_reads_the_earlier_one_only_on_request() {
 #[cfg_attr(unprivileged, ignore = "needs root for bindfs")]
 fn a_backup_writes_no_key_to_a_disk_that_ignores_modes() {
     let cluster = Cluster::start_with_own_broker(&executable()).unwrap();
-    let script = r#"cd "$1"; mkdir disk share; bindfs --chmod-ignore --perms="$2" disk share
-        trap 'umount share; rm -r share disk' EXIT
-        kfs-server backup --data data share/kfs --keep 1 2>&1 || find disk -type f"#;
+    let script = r#"cd "$1"; mkdir disk nas; bindfs --chmod-ignore --perms="$2" disk nas
+        trap 'umount nas; rm -r nas disk' EXIT
+        kfs-server backup --data data nas/kfs --keep 1 2>&1 || find disk -type f"#;
     let back_up = |mode: &str| cluster.shell(script).arg(cluster.dir()).arg(mode).finish().unwrap().text();
     let (open, private) = (back_up("0755"), back_up("0700"));
     assert!(open.contains("umask=077") && !open.contains("disk/kfs/"), "{open}");

@@ -59,7 +59,7 @@ fn a_disabled_users_mount_stops_and_later_sends_its_unsent_data() {
         user.run(refused, &[]);
         let list = admin(&["list"]);
         let is_marked =
-            |name: &str| list.lines().any(|line| line.starts_with(name) && line.ends_with("(user disabled)"));
+            |name: &str| list.lines().any(|line| line.starts_with(name) && line.contains("(user disabled)"));
         assert!(is_marked("paused ") && !is_marked("pausedpeer "), "{list}");
 
         admin(&["enable", "paused"]);

@@ -18,6 +18,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(250);
 /// Deleting a file adds about 1 kB of history and feed rows.
 const DELETION_BYTES_PER_FILE: u64 = 1280;
+const EARLY_CHECKPOINT_BYTES: usize = 4 << 10;
 const PAUSE_PER_COMPACTION_TIME: u32 = 9;
 
 #[derive(Default)]
@@ -66,6 +67,11 @@ impl Reclaimer {
         disk.set_outlook(outlook);
         if disk.holds(packs.dir()) {
             packs.set_outlook(outlook);
+        }
+        // Thinning and erasing would wait a minute for a checkpoint, and only that makes their pages reusable.
+        if !space.level_given(outlook).is_enough() {
+            let changed = partitions.iter_mut().filter(|at| at.store.changed_bytes() >= EARLY_CHECKPOINT_BYTES);
+            changed.for_each(|at| at.checkpoint_soon(now));
         }
         if self.next_compaction <= Some(now)
             && space.needs_compaction(outlook)
