@@ -3,15 +3,9 @@
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-from fsspec import AbstractFileSystem
 from fsspec.callbacks import Callback
-
-from ._records import Info
-
-if TYPE_CHECKING:
-    from ._filesystem import KfsFileSystem
 
 _T = TypeVar("_T")
 _MAX_THREADS = 32
@@ -60,45 +54,6 @@ def transfer_all(
 
     callback.set_size(len(pairs))
     run_all(run, pairs, stop)
-
-
-class Plan(AbstractFileSystem):
-    """Lets fsspec's `get`, `put` and `copy` pair sources with targets, and records the pairs instead of copying.
-
-    It remembers what listings have shown, because fsspec asks again about each match of a pattern.
-    """
-
-    cachable = False
-    root_marker = "/"
-
-    def __init__(self, fs: "KfsFileSystem") -> None:
-        super().__init__()
-        self._fs, self._strip_protocol = fs, fs._strip_protocol
-        self.listed: dict[str, Info] = {}
-        self.pairs: list[tuple[str, str]] = []
-
-    def find(self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False) -> Any:
-        known = self.listed.get(path)
-        if known is not None and known["type"] != "directory":
-            found = {path: known}
-        else:
-            found = self._fs.find(path, maxdepth, withdirs, detail=True)
-        self.listed.update(found)
-        return found if detail else list(found)
-
-    def info(self, path: str) -> Info:
-        return self.listed.get(path) or self._fs.info(path)
-
-    def exists(self, path: str) -> bool:
-        return path in self.listed or self._fs.exists(path)
-
-    def isdir(self, path: str) -> bool:
-        return self.listed[path]["type"] == "directory" if path in self.listed else self._fs.isdir(path)
-
-    def cp_file(self, source: str, target: str, **options: Any) -> None:
-        self.pairs.append((source, target))
-
-    get_file = put_file = cp_file
 
 
 class _Stoppable(Callback):

@@ -11,7 +11,6 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
-from glob import has_magic
 from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
@@ -19,15 +18,17 @@ from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.compression import compr
 from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import isfilelike, stringify_path
 
 from . import _child
-from ._bulk import Plan, run_all, transfer_all
+from ._bulk import run_all, transfer_all
 from ._errors import ExpiredError, error_of
 from ._finished import FinishedFiles
 from ._local import replacing
 from ._reader import Reader
 from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path
+from ._sources import Listing, Pair, expand, pair
 from ._writer import Writer
 
 Path = str | os.PathLike[str]
@@ -215,11 +216,11 @@ class KfsFileSystem(AbstractFileSystem):
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
         tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
-        start, end, plan = kwargs.get("start"), kwargs.get("end"), Plan(tree)
-        paths = plan.expand_path(path, recursive, kwargs.get("maxdepth"))
+        start, end, listing = kwargs.get("start"), kwargs.get("end"), Listing(tree)
+        paths = expand(listing, path, recursive, kwargs.get("maxdepth"))
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
             return tree.cat_file(path, start, end)
-        paths = [name for name in paths if name not in plan.listed or plan.listed[name]["type"] != "directory"]
+        paths = [name for name in paths if name not in listing.listed or not listing.isdir(name)]
         results = zip(paths, tree.cat_ranges(paths, start, end, on_error=on_error), strict=True)
         return {name: result for name, result in results if on_error == "return" or isinstance(result, bytes)}
 
@@ -271,9 +272,9 @@ class KfsFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
-        plan = Plan(tree)
-        plan.get(_as_text(rpath), _as_text(lpath), recursive, maxdepth=maxdepth)
-        transfer_all(tree.get_file, _without_special_files(plan), callback, **kwargs)
+        listing = Listing(tree)
+        pairs = pair(listing, _as_text(rpath), LocalFileSystem(), _as_text(lpath), recursive, maxdepth)
+        transfer_all(tree.get_file, _without_special_files(pairs, listing), callback, **kwargs)
 
     # Writing
 
@@ -304,9 +305,8 @@ class KfsFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        plan = Plan(self)
-        plan.put(_as_text(lpath), _as_text(rpath), recursive, maxdepth=maxdepth)
-        transfer_all(self.put_file, plan.pairs, callback, **kwargs)
+        pairs = pair(LocalFileSystem(), _as_text(lpath), self, _as_text(rpath), recursive, maxdepth)
+        transfer_all(self.put_file, pairs, callback, **kwargs)
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         """Copies on the server, unless the copy enters or leaves a share."""
@@ -329,17 +329,17 @@ class KfsFileSystem(AbstractFileSystem):
         on_error: str | None = None,
         **kwargs: Any,
     ) -> None:
-        def copy_one(pair: tuple[str, str]) -> None:
+        def copy_one(paths: Pair) -> None:
             try:
-                self.cp_file(*pair, **kwargs)
+                self.cp_file(*paths, **kwargs)
             except FileNotFoundError:
                 # As in fsspec, a recursive copy skips sources that have vanished. A missing target is an error.
-                if (on_error or ("ignore" if recursive else "raise")) == "raise" or self.exists(pair[0]):
+                if (on_error or ("ignore" if recursive else "raise")) == "raise" or self.exists(paths[0]):
                     raise
 
-        plan = Plan(self)
-        plan.copy(_as_text(path1), _as_text(path2), recursive, maxdepth)
-        run_all(copy_one, _without_special_files(plan))
+        listing = Listing(self)
+        pairs = pair(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
+        run_all(copy_one, _without_special_files(pairs, listing))
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
@@ -416,13 +416,7 @@ class KfsFileSystem(AbstractFileSystem):
             return [decode_info(fields) for entries, _ in parts for fields in entries]
 
     def _match(self, path: Any) -> list[str]:
-        """Expands patterns. A path that exists is taken literally, so that `a[1]` cannot remove or move `a1`."""
-        found: list[str] = []
-        for pattern in self._strip_protocol(path if isinstance(path, list) else [path]):
-            found += self.glob(pattern) if has_magic(pattern) and not self.exists(pattern) else [pattern]
-        if not found and path != []:
-            raise FileNotFoundError(errno.ENOENT, f"{path}: nothing matches")
-        return found
+        return [] if path == [] else expand(self, path)
 
     def _with_parents(self, path: str, create: Callable[[], object], source: Path | None = None) -> None:
         """Users of object stores expect no directories, so a missing one is created."""
@@ -457,11 +451,11 @@ def _outermost(paths: list[str]) -> list[str]:
     return [path for path in unique if not any(str(above) in unique for above in PurePosixPath(path).parents)]
 
 
-def _without_special_files(plan: Plan) -> list[tuple[str, str]]:
-    special = {path for path, info in plan.listed.items() if info["type"] in ("link", "other")}
-    for source in special.intersection(source for source, _ in plan.pairs):
+def _without_special_files(pairs: list[Pair], listing: Listing) -> list[Pair]:
+    special = {path for path, info in listing.listed.items() if info["type"] in ("link", "other")}
+    for source in special.intersection(source for source, _ in pairs):
         warnings.warn(f"skipped {source}: it is a symlink or a special file; use the kfs command", stacklevel=3)
-    return [pair for pair in plan.pairs if pair[0] not in special]
+    return [(source, target) for source, target in pairs if source not in special]
 
 
 def _copy(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:

@@ -78,6 +78,19 @@ def test_rm_takes_an_existing_name_literally(fs, top):
     assert fs.ls(top, detail=False) == [f"{top}/a1"]
 
 
+def test_copies_take_an_existing_name_literally(fs, top, tmp_path):
+    fs.pipe({f"{top}/a[1]": b"meant", f"{top}/a1": b"other", f"{top}/d[1]/f[2]": b"inside", f"{top}/d1/f2": b"other"})
+    assert fs.cat(f"{top}/a[1]") == b"meant"
+    assert fs.cat(f"{top}/a[0-9]") == {f"{top}/a1": b"other"}
+    fs.copy(f"{top}/a[1]", f"{top}/out/copy")
+    fs.copy(f"{top}/d[1]", f"{top}/out", recursive=True)
+    fs.get(f"{top}/a[1]", tmp_path)
+    (tmp_path / "a1").write_bytes(b"other")
+    fs.put(tmp_path / "a[1]", f"{top}/out/put")
+    expected = {f"{top}/out/copy": b"meant", f"{top}/out/d[1]/f[2]": b"inside", f"{top}/out/put": b"meant"}
+    assert fs.cat(f"{top}/out", recursive=True) == expected
+
+
 def test_a_copy_transfers_no_content(fs, top):
     content = noise(4 * MIB)
     fs.pipe(f"{top}/source", content)
