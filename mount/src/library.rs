@@ -56,7 +56,12 @@ impl Kfs {
     /// Logs in like the `kfs` command, but never prompts. `Access::default()` uses the environment, the configuration
     /// file and the login that `kfs login` saved.
     pub fn connect(access: &Access) -> Result<Kfs> {
-        Ok(Kfs { connection: Arc::new(Connection::open(access)?) })
+        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::Many)?) })
+    }
+
+    /// Like [`Kfs::connect`], for a `kfs` process that has no other handle.
+    pub(crate) fn connect_only_handle(access: &Access) -> Result<Kfs> {
+        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::One)?) })
     }
 
     /// Logs out, which fails open readers and writers. Reports a change that Kafka has acknowledged and then lost.

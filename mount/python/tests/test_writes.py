@@ -4,10 +4,11 @@ import errno
 import gc
 import gzip
 import os
+import signal
 
 import fsspec
 import pytest
-from support import MIB, noise, peak_memory, start_python, wait_until
+from support import MIB, Traffic, child_pid, noise, peak_memory, start_python, wait_until
 
 import kfs
 
@@ -112,6 +113,20 @@ def test_a_full_quota_keeps_the_old_file(guest):
     assert guest.cat("/file") == b"old"
     guest.pipe("/file", noise(MIB))
     assert guest.size("/file") == MIB
+
+
+def test_the_upload_of_a_killed_child_does_not_block_the_quota(guest):
+    guest.pipe("/file", b"")
+    upload, traffic = guest.open("/file", "wb"), Traffic(guest)
+    upload.write(noise(3 * MIB))
+    upload.flush()
+    wait_until(lambda: traffic["bytes_sent"] > 2 * MIB)
+    os.kill(child_pid(guest), signal.SIGKILL)
+    with pytest.raises(ConnectionError):
+        upload.close()
+    guest.pipe("/file", noise(3 * MIB, 1))
+    assert guest.size("/file") == 3 * MIB
+    guest.rm("/file")
 
 
 def test_memory_does_not_grow_with_the_file(top):

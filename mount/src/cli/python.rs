@@ -63,9 +63,9 @@ fn run(Args { protocol, access }: Args) -> anyhow::Result<()> {
         let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = passed.drain().next() else { continue };
         let Some(socket) = sockets.next() else { continue };
         let (login, access) = (Arc::clone(&login), access.clone());
-        let _ = thread::Builder::new()
-            .name("kfs-python".to_owned())
-            .spawn(move || requests::serve(login.get_or_init(|| Kfs::connect(&access)), &Channel::new(socket.into())));
+        let _ = thread::Builder::new().name("kfs-python".to_owned()).spawn(move || {
+            requests::serve(login.get_or_init(|| Kfs::connect_only_handle(&access)), &Channel::new(socket.into()))
+        });
     }
     let (done, logout) = mpsc::channel();
     thread::Builder::new().spawn(move || match login.get() {

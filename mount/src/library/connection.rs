@@ -22,12 +22,22 @@ const LOST: &str =
 pub struct Connection {
     home: Remote,
     config: ClientConfig,
+    handles: Handles,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
     closing: watch::Sender<()>,
     handle: Handle,
     /// `None` only during the drop.
     runtime: Option<Runtime>,
+}
+
+/// How many handles the process may have. That decides how a handle tags its temporary files.
+#[derive(Clone, Copy)]
+pub enum Handles {
+    /// The host's usual tag lets a later process remove the leftovers at once if this one is killed.
+    One,
+    /// The tag is random. With the usual one, a handle would mistake another's running uploads for leftovers.
+    Many,
 }
 
 /// The state for changing the home or one share.
@@ -43,7 +53,7 @@ pub struct Transfer {
 }
 
 impl Connection {
-    pub fn open(access: &Access) -> Result<Connection> {
+    pub fn open(access: &Access, handles: Handles) -> Result<Connection> {
         let login = read_login(access).map_err(|error| Error::new(ErrorKind::Config, error))?;
         let config = Login { hard: false, ..login }.connect();
         super::exit::register_handler();
@@ -52,6 +62,7 @@ impl Connection {
         Ok(Connection {
             home: runtime.block_on(Box::pin(Remote::connect(config.clone()))).map_err(Error::from_engine)?,
             config,
+            handles,
             namespaces: Mutex::default(),
             logout: Once::new(),
             closing: watch::Sender::new(()),
@@ -79,10 +90,11 @@ impl Connection {
     pub fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
         let Session::Direct(client) = &tree.session else { unreachable!("a handle has its own login") };
         let new = || {
-            // Tag temporary files randomly. With this host's usual tag, other handles and `kfs put` would mistake
-            // running uploads for their own leftovers.
-            let tag = format!("{:.16}-", SessionId::random().to_string());
-            Arc::new(Namespace { uploader: Uploader::tagged(client.clone(), &tag), flow: Flow::new(Rate::default()) })
+            let uploader = match self.handles {
+                Handles::One => Uploader::new(client.clone()),
+                Handles::Many => Uploader::tagged(client.clone(), &format!("{:.16}-", SessionId::random().to_string())),
+            };
+            Arc::new(Namespace { uploader, flow: Flow::new(Rate::default()) })
         };
         let mut namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(namespaces.entry(client.namespace()).or_insert_with(new))
