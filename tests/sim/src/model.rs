@@ -398,6 +398,11 @@ impl Model {
                     Arc::make_mut(&mut inode.content).resize(size as usize, 0);
                     inode.modified(self.now);
                 }
+                if let (Some(mtime), Some(times)) = (change.mtime, &mut inode.times) {
+                    for known in [&mut times.effective, &mut times.sent, &mut times.last_sent, &mut times.held] {
+                        known.mtime = mtime;
+                    }
+                }
                 inode.touched(self.now);
                 self.record_version(at, ino.0);
                 self.check_attr(attr)
