@@ -18,6 +18,8 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Removing the file of a killed process waits until its leases have expired.
+const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an upload waits for a cancelled one of the same file to stop.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 const HANDOVER_POLL: Duration = Duration::from_millis(50);
@@ -71,7 +73,7 @@ impl Temporaries {
     /// Removes the files that are known to be garbage.
     pub async fn clean_up(&self) {
         let garbage = std::mem::take(&mut self.state().garbage);
-        join_all(garbage.into_iter().map(|(name, dir)| self.discard(dir, name))).await;
+        join_all(garbage.into_iter().map(|(name, dir)| self.discard(dir, name, CLEANUP_TIMEOUT))).await;
     }
 
     /// Cleans up before the process ends. Returns the bytes that stay for resuming after an interruption.
@@ -156,7 +158,7 @@ impl Temporaries {
             _ => Quota::Ample,
         };
         let (garbage, kept): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, found)| is_garbage(*found, quota));
-        join_all(garbage.into_iter().map(|(entry, _)| self.discard(dir, entry.name))).await;
+        join_all(garbage.into_iter().map(|(entry, _)| self.discard(dir, entry.name, LEFTOVER_TIMEOUT))).await;
         kept.iter().filter(|(_, leftover)| leftover.is_own).map(|(entry, _)| entry.attr.allocated).sum()
     }
 
@@ -185,7 +187,7 @@ impl Temporaries {
             .then(|| Leftover::new(&self.prefix, name, attr, self.requests.client.now()))
     }
 
-    async fn discard(&self, dir: Ino, name: Name) {
+    async fn discard(&self, dir: Ino, name: Name, limit: Duration) {
         let remove = async {
             let removed = self.requests.call(Op::Delete(Delete::Unlink { dir, name }), Bytes::new()).await;
             // The session of a killed process keeps the file, and its quota, until the session expires.
@@ -193,7 +195,7 @@ impl Temporaries {
                 let _ = self.requests.set_attributes(ino, AttrChange { size: Some(0), ..AttrChange::default() }).await;
             }
         };
-        let _ = timeout(CLEANUP_TIMEOUT, remove).await;
+        let _ = timeout(limit, remove).await;
         self.requests.client.free_unused();
     }
 
@@ -228,7 +230,7 @@ impl Temporary {
     }
 
     pub async fn discard(self) {
-        self.owner.discard(self.dir, self.name.clone()).await;
+        self.owner.discard(self.dir, self.name.clone(), CLEANUP_TIMEOUT).await;
         self.release();
     }
 }
