@@ -3,7 +3,7 @@
 //!
 //! No server may be using the directory. The check changes nothing, apart from the databases' own crash recovery. It
 //! reads all content and verifies every hash. It needs about 150 MB of memory per TiB of content for chunk names, plus
-//! the tree of the largest namespace.
+//! about 300 bytes for each file of the largest namespace.
 
 use crate::data::{DataDir, salvage};
 use crate::disk::Disk;
