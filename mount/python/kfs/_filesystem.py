@@ -221,7 +221,7 @@ class KfsFileSystem(AbstractFileSystem):
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
             return tree.cat_file(path, start, end)
         paths = [name for name in paths if name not in listing.listed or not listing.isdir(name)]
-        results = zip(paths, tree.cat_ranges(paths, start, end, on_error=on_error), strict=True)
+        results = zip(paths, tree.cat_ranges([*paths], start, end, on_error=on_error), strict=True)
         return {name: result for name, result in results if on_error == "return" or isinstance(result, bytes)}
 
     def cat_ranges(
