@@ -123,7 +123,7 @@ impl Space {
     }
 }
 
-/// What the metadata databases can give back to their disk, and what they may still need of it.
+/// The reusable space in the metadata databases, and the disk space that they may still need.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Outlook {
     /// Space inside the databases that deleted rows have left.

@@ -80,7 +80,7 @@ type At = Option<(String, u64)>;
 #[serde(from = "String")]
 struct RemotePath(PathBuf);
 
-/// What earlier requests on the channel have opened.
+/// The stream that is open on the channel.
 enum Stream {
     None,
     File(Box<File>),
