@@ -44,7 +44,7 @@ pub(crate) const RESTORED: &str = "restored";
 
 const REPAIR_EPOCH: &str = "delete it, and run `kfs-server run` or the interrupted `kfs-server epoch` again";
 const REPAIR_IDENTITY: &str = "copy cluster.key and recovery.pub from another server or a backup; for server.toml, see \
-                               \"Repair\" in STORAGE.md";
+                               \"Repair\" in the manual's server/docs/recovery.md";
 
 /// Why a data directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]

@@ -105,7 +105,7 @@ backup_timer_is_off() {
 backup_timer_makes_and_prunes_backups() {
     local dir=/var/backups/kfs-server units=/run/systemd/system first backups
     mount -t tmpfs -o mode=755 backups $dir
-    manual STORAGE.md 'Nightly backups' sh | grep -v 'systemctl edit' >steps
+    manual storage.md 'Nightly backups' sh | grep -v 'systemctl edit' >steps
     bash -eux steps
     systemctl show kfs-backup.timer --property NextElapseUSecRealtime | grep ' 02:[0-3]'
     systemctl show kfs-backup --property Environment | grep -w KEEP=7
@@ -202,11 +202,11 @@ outbox_recipe_delivers_and_announces_a_file() {
     kcat -L -b kafka1:9092 -t files.arrived -X allow.auto.create.topics=true
     install -d -o alice ~alice /srv/outbox
     runuser -l alice -c 'kfs login alice@kafka1:9092 --password-file - && kfs mkdir /inbox' <<<'a password'
-    manual RECIPES.md 'Outbox to Kafka topic' ini |
+    manual recipes.md 'Outbox to Kafka topic' ini |
         awk -F '[ ,]' '/^# kfs-/ { unit = "/etc/systemd/system/" $2 } { print >unit }'
     # The file belongs to root, so the service needs its capability.
     echo delivered >/srv/outbox/report
-    manual RECIPES.md 'Outbox to Kafka topic' sh | sed '/^kcat/s/$/ -c 1/' >steps
+    manual recipes.md 'Outbox to Kafka topic' sh | sed '/^kcat/s/$/ -c 1/' >steps
     bash -eux steps | grep '"path":"/inbox/report","size":10'
     eventually test ! -e /srv/outbox/report
     [ "$(from_server /inbox/report)" = delivered ]

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 const USER: &str = "distant";
-/// SEMANTICS.md specifies `EINTR` once the server has been silent this long, as it can be on a busy machine.
+/// The manual specifies `EINTR` once the server has been silent this long, as it can be on a busy machine.
 const INTERRUPTIBLE_AFTER: Duration = Duration::from_secs(5);
 const CALLERS: usize = 2;
 /// Enough creates to start a burst.

@@ -40,7 +40,8 @@ fn the_manuals_steps_move_a_mounted_cluster_to_s3() {
     let old = cluster.status().unwrap()["servers"][0]["server"].as_str().unwrap().to_owned();
 
     cluster.s3 = Some(minio.endpoint());
-    let (_, section) = include_str!("../../server/STORAGE.md").split_once("### Moving a cluster to S3").unwrap();
+    let (_, section) =
+        include_str!("../../server/docs/maintenance.md").split_once("## Moving a cluster to S3").unwrap();
     let steps = section.split("```").nth(1).unwrap().strip_prefix("sh").unwrap();
     let steps = steps.replace("/var/lib/kfs-server", r#""$1""#).replace("/var/lib/kfs-s3", r#""$2""#);
     cluster.shell(&steps).arg(cluster.data()).arg(cluster.data_of(1)).finish().unwrap();

@@ -1,4 +1,4 @@
-//! Runs the blocks of `mount/RECIPES.md`; `recipes.sh` has the steps.
+//! Runs the blocks of `mount/docs/recipes.md`; `recipes.sh` has the steps.
 
 use crate::shared;
 use harness::{Scratch, command, run};
@@ -37,7 +37,7 @@ fn follow(recipe: &str) {
     shell.args(["--mount", "--propagation", "private", "--pid", "--mount-proc", "--kill-child", "bash"]);
     shell.arg(tests.join("mounted/recipes.sh")).arg(recipe).current_dir(scratch.path());
     cluster.set_env(&mut shell);
-    shell.env("MANUAL", tests.join("../mount/RECIPES.md")).env("DATA", cluster.data());
+    shell.env("MANUAL", tests.join("../mount/docs/recipes.md")).env("DATA", cluster.data());
     shell.env("UNPACKED", std::env::home_dir().unwrap().join(".cache/kfs-tests/debian"));
     shell.env("SOURCE", cluster.source(&alice)).env("ALICE", alice).env("BOB", bob);
     shell.env("PORT", run::free_port().to_string());

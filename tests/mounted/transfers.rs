@@ -71,7 +71,7 @@ fn follow(test: &str) {
     let add = cluster.server_command(&["user", "add", &user, "--password-file=-"]).input(&Cluster::password(&user));
     add.arg("--credential").arg(scratch.join("credential")).finish().unwrap();
     let shell = cluster.shell(r#". "$3""#).arg(test).arg(scratch.path()).arg(tests.join("mounted/transfers.sh"));
-    let shell = shell.env("MANUAL", tests.join("../mount/RECIPES.md")).env("SOURCE", cluster.source(&user));
+    let shell = shell.env("MANUAL", tests.join("../mount/docs/recipes.md")).env("SOURCE", cluster.source(&user));
     // The port stays reserved, but refuses connections.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();

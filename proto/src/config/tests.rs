@@ -59,9 +59,9 @@ fn every_key_is_read() {
 }
 
 #[test]
-fn the_example_in_the_readme_is_right() {
-    let readme = include_str!("../../../mount/USAGE.md");
-    let (_, example) = readme.split_once("```toml\n").expect("there is an example");
+fn the_example_in_the_manual_is_right() {
+    let page = include_str!("../../../mount/docs/reference/settings.md");
+    let (_, example) = page.split_once("```toml\n").expect("there is an example");
     let (example, _) = example.split_once("```").expect("it ends");
     parse(example).expect("all of it is right");
 }

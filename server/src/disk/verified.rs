@@ -21,7 +21,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The advice that errors give for a damaged database.
 pub(crate) const REPAIR: &str = "copy the state of a running server with `kfs-server bootstrap`, or restore a backup \
-                                 with `kfs-server restore`; if you have neither, see \"Repair\" in STORAGE.md";
+                                 with `kfs-server restore`; if you have neither, see \"Repair\" in the manual's \
+                                 server/docs/recovery.md";
 
 pub(super) const PAGE_BYTES: usize = 4096;
 const PAGES_PER_BACKGROUND_READ: usize = 256;

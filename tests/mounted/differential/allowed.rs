@@ -1,5 +1,5 @@
-//! The allowed differences between results on a mount and on a local disk. `mount/SEMANTICS.md` lists them, and those
-//! that the generator avoids.
+//! The allowed differences between results on a mount and on a local disk. `mount/docs/spec/filesystem.md` lists
+//! them, and those that the generator avoids.
 
 use super::op::Op;
 use super::world::{Errno, Outcome};
