@@ -98,9 +98,9 @@ impl Space {
         }
     }
 
-    /// Whether the disk is low, although its databases have more reusable space than counts as free.
-    pub(crate) fn needs_compaction(self, outlook: Outlook) -> bool {
-        !self.level_given(outlook).is_enough() && outlook.reusable_bytes > self.max_reusable_bytes()
+    /// Whether the databases have more reusable space than counts as free.
+    pub(crate) fn gains_from_compaction(self, outlook: Outlook) -> bool {
+        outlook.reusable_bytes > self.max_reusable_bytes()
     }
 
     fn max_reusable_bytes(self) -> u64 {
@@ -331,13 +331,13 @@ mod tests {
         let judge = |free: u64, reusable: u64, deletions: u64| {
             let space = Space { free_bytes: free * MB, total_bytes: 800 * MB };
             let outlook = Outlook { reusable_bytes: reusable * MB, deletion_bytes: deletions * MB };
-            (space.level_given(outlook), space.needs_compaction(outlook))
+            (space.level_given(outlook), space.gains_from_compaction(outlook))
         };
         assert_eq!(judge(90, 20, 0), (DiskSpace::Short, false));
         assert_eq!(judge(70, 300, 0), (DiskSpace::Full, true));
         assert_eq!(judge(250, 0, 160), (DiskSpace::Full, false));
         assert_eq!(judge(250, 0, 100), (DiskSpace::Enough, false));
-        assert_eq!(judge(250, 300, 0), (DiskSpace::Enough, false));
+        assert_eq!(judge(250, 300, 0), (DiskSpace::Enough, true));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Keeps a full metadata disk recoverable: holds space back for deletions, and compacts databases that they have emptied.
 //!
-//! A compaction blocks the apply loop, so it needs a full disk, or a low one and a large gain. It takes at most a tenth
-//! of the time.
+//! A compaction blocks the apply loop, so it needs a full disk, or a recently low one and a large gain. It takes at most
+//! a tenth of the time.
 
 use crate::disk::Outlook;
 use crate::disk::metadata::MetadataDisk;
@@ -20,12 +20,15 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(250);
 const DELETION_BYTES_PER_FILE: u64 = 1280;
 const EARLY_CHECKPOINT_BYTES: usize = 4 << 10;
 const PAUSE_PER_COMPACTION_TIME: u32 = 9;
+/// A compaction in the middle of a large deletion ends the shortage, but the rest of the space should return too.
+const RECOVERY_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Reclaimer {
     next_survey: Option<Instant>,
     next_compaction: Option<Instant>,
     next_announcement: Option<Instant>,
+    recovery_end: Option<Instant>,
 }
 
 impl Reclaimer {
@@ -68,13 +71,17 @@ impl Reclaimer {
         if disk.holds(packs.dir()) {
             packs.set_outlook(outlook);
         }
-        // Thinning and erasing would wait a minute for a checkpoint, and only that makes their pages reusable.
         if !space.level_given(outlook).is_enough() {
-            let changed = partitions.iter_mut().filter(|at| at.store.changed_bytes() >= EARLY_CHECKPOINT_BYTES);
-            changed.for_each(|at| at.checkpoint_soon(now));
+            self.recovery_end = Some(now + RECOVERY_TIME);
         }
+        if self.recovery_end <= Some(now) {
+            return Ok(());
+        }
+        // Thinning and erasing would wait a minute for a checkpoint, and only that makes their pages reusable.
+        let changed = partitions.iter_mut().filter(|at| at.store.changed_bytes() >= EARLY_CHECKPOINT_BYTES);
+        changed.for_each(|at| at.checkpoint_soon(now));
         if self.next_compaction <= Some(now)
-            && space.needs_compaction(outlook)
+            && space.gains_from_compaction(outlook)
             && let Some(emptiest) = partitions.iter_mut().max_by_key(|at| at.store.reusable_bytes())
             && (space.level_given(outlook) == DiskSpace::Full || emptiest.store.is_sparse())
             && emptiest.store.compact()?
