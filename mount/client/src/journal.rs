@@ -304,18 +304,6 @@ impl Journal {
         time: Time,
         only_in: Option<SessionId>,
         seen: Option<Position>,
-    ) -> Option<Journaled> {
-        self.request_with(op, payload, time, only_in, seen, false)
-    }
-
-    /// [`Journal::request`] with the value of [`Request::is_reserved_clone`].
-    pub(super) fn request_with(
-        &self,
-        op: &Op,
-        payload: &Bytes,
-        time: Time,
-        only_in: Option<SessionId>,
-        seen: Option<Position>,
         is_reserved_clone: bool,
     ) -> Option<Journaled> {
         let links = self.names.links(op);

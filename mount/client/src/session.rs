@@ -366,7 +366,7 @@ impl Session {
             if op.outlives_session() {
                 let (journal, seen) = (self.retention.journal()?, options.known.unwrap_or(state.core.position()).seen);
                 let RequestOptions { time, only_in, .. } = options;
-                let journaled = journal.request_with(&op, &Bytes::new(), time, only_in, seen, is_reserved_clone);
+                let journaled = journal.request(&op, &Bytes::new(), time, only_in, seen, is_reserved_clone);
                 let Some(journaled) = journaled else {
                     journal.unjournaled_done(&op);
                     return None;
@@ -565,7 +565,8 @@ impl Session {
             _ => {
                 let journal = self.retention.journal().filter(|_| outlives_session);
                 let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
-                let journaled = journal.and_then(|journal| journal.request(&op, &payload, time, bound_to, known.seen));
+                let journaled =
+                    journal.and_then(|journal| journal.request(&op, &payload, time, bound_to, known.seen, false));
                 (journaled, None, Attempts::default())
             }
         };

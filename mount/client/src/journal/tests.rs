@@ -56,7 +56,9 @@ fn write(name: ChunkName) -> Op {
 }
 
 fn keep(journal: &Journal, op: &Op, payload: &'static [u8]) -> Journaled {
-    journal.request(op, &Bytes::from_static(payload), Time { secs: 9, nanos: 1 }, None, None).expect("there is space")
+    journal
+        .request(op, &Bytes::from_static(payload), Time { secs: 9, nanos: 1 }, None, None, false)
+        .expect("there is space")
 }
 
 #[test]
@@ -344,7 +346,9 @@ fn a_full_journal_compacts_and_then_refuses_changes() {
     // The file is full, but half of it is done, so it is compacted.
     let fourth = keep(&journal, &unlink("d"), b"small");
     let mut held = vec![pending, fourth];
-    while let Some(more) = journal.request(&unlink("e"), &Bytes::from_static(&PAYLOAD), Time::default(), None, None) {
+    while let Some(more) =
+        journal.request(&unlink("e"), &Bytes::from_static(&PAYLOAD), Time::default(), None, None, false)
+    {
         held.push(more);
         assert!(held.len() < 10, "it is bounded");
     }
@@ -371,7 +375,7 @@ fn another_users_journals_are_left_alone() {
 fn an_unwritable_directory_only_disables_the_journal() {
     let config = JournalConfig::new(PathBuf::from("/proc/no-such-place"), 1 << 20);
     let (journal, _) = Journal::open(&config, &Key::random(), "kfs", &Clock::default());
-    assert!(journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None).is_none());
+    assert!(journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None, false).is_none());
     assert!(journal.status().broken.is_some());
 }
 
@@ -385,7 +389,7 @@ fn creating_the_journal_is_retried() {
     let config = JournalConfig::new(in_the_way.clone(), dir.max_bytes);
     let (journal, _) = Journal::open(&config, &dir.key, "kfs", &clock);
     journal.session(S1);
-    let request = || journal.request(&unlink("a"), &Bytes::new(), Time { secs: 9, nanos: 1 }, None, None);
+    let request = || journal.request(&unlink("a"), &Bytes::new(), Time { secs: 9, nanos: 1 }, None, None, false);
     assert!(request().is_none() && journal.status().broken.is_some());
     fs::remove_file(&in_the_way).expect("removed");
     assert!(request().is_none(), "not tried at each request");
@@ -404,7 +408,7 @@ fn no_journal_overtakes_one_that_waits_for_the_next_start() {
         let created = i128::from(sessions.start) * 1_000_000_000;
         let (journal, _) = Journal::open(&config, &dir.key, "kfs", &Clock::new(move || created));
         for session in sessions {
-            let entry = journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None).expect("fits");
+            let entry = journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None, false).expect("fits");
             journal.sent(SessionId([session; 16]), &[(entry, RequestNo(1))]);
         }
         journal
@@ -417,7 +421,7 @@ fn a_rewrite_keeps_attempts_and_acknowledgements() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     journal.session(S2);
-    let locked = journal.request(&unlink("a"), &Bytes::new(), Time::default(), Some(S1), None).expect("fits");
+    let locked = journal.request(&unlink("a"), &Bytes::new(), Time::default(), Some(S1), None, false).expect("fits");
     let attempts = [(S2, RequestNo(7)), (S1, RequestNo(3))];
     attempts.iter().for_each(|(session, number)| journal.sent(*session, &[(locked, *number)]));
     journal.acknowledged(locked, None);

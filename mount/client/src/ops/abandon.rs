@@ -72,7 +72,7 @@ impl Client {
         for (ino, dir, name) in self.names().links(&op).iter() {
             journal.names().note(dir, name.as_bytes(), ino, FileKind::File);
         }
-        let journaled = journal.request(&op, &content.sealed, self.now(), None, None)?;
+        let journaled = journal.request(&op, &content.sealed, self.now(), None, None, false)?;
         journal.refused(journaled);
         journal.conflict(journaled, &op, REASON);
         Some(())

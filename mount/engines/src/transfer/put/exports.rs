@@ -6,8 +6,6 @@
 use anyhow::{Result, bail};
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::text::shown;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// The table of `exportfs`, and the kernel's cache of the exports in recent use. Every user can normally read both.
@@ -77,20 +75,9 @@ fn parse(table: &[u8]) -> Vec<Export> {
         let (path, client) = line.split_at(line.iter().position(|byte| *byte == b'\t')?);
         let has = |option: &[u8]| client.split(|byte| b"(,)".contains(byte)).skip(1).any(|word| word == option);
         (path.starts_with(b"/") && has(b"rw"))
-            .then(|| Export { path: unescape(path), crosses_mounts: has(b"crossmnt") })
+            .then(|| Export { path: mountinfo::unescape(path).into(), crosses_mounts: has(b"crossmnt") })
     };
     table.split(|byte| *byte == b'\n').filter_map(export).collect()
-}
-
-/// Every backslash starts three octal digits.
-fn unescape(path: &[u8]) -> PathBuf {
-    let mut parts = path.split(|byte| *byte == b'\\');
-    let mut plain = parts.next().unwrap_or_default().to_vec();
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
-        plain.push(digits.iter().fold(0, |byte: u8, digit| (byte << 3) | (digit & 7)));
-        plain.extend(rest);
-    }
-    OsStr::from_bytes(&plain).into()
 }
 
 #[cfg(test)]
