@@ -34,9 +34,8 @@ packages_have_one_client_program_and_the_helpers_manuals() {
 missing_user_error_suggests_login() { env -u USER kfs ls --brokers kafka1:9092 2>&1 | grep 'no user.*kfs login'; }
 
 server_starts_by_the_manual() {
-    sed -i 's/^# brokers = .*/brokers = "kafka1:9092"/' /etc/kfs-server/config.toml
-    manual README.md 'The server' sh >steps
-    sed -i '/user add/s/$/ --password-file - <<<"a password" 2>user-add.log/' steps
+    for heading in 'Set up a server' 'Start it with systemd' 'Add a user'; do manual setup.md "$heading" sh; done >steps
+    sed -i '/doctor/d; /user add/s/ *#.*/ --password-file - <<<"a password" 2>user-add.log/' steps
     bash -eux steps
     systemctl is-active kfs-server
 }
@@ -45,8 +44,8 @@ user_add_prints_the_login_command() { grep 'kfs login alice@kafka1:9092' user-ad
 
 fstab_steps_give_the_user_a_private_writable_directory() {
     useradd --uid 1234 alice
-    manual README.md 'Mounting from fstab' fstab >>/etc/fstab
-    manual README.md 'Mounting from fstab' sh >steps
+    manual boot.md 'With fstab' fstab >>/etc/fstab
+    manual boot.md 'With fstab' sh >steps
     bash -eux steps
     is_mounted /mnt/files
     runuser -u alice -- sh -c 'mkdir /mnt/files/notes && echo hello >/mnt/files/notes/first && sync /mnt/files/notes/first'
@@ -105,7 +104,7 @@ backup_timer_is_off() {
 backup_timer_makes_and_prunes_backups() {
     local dir=/var/backups/kfs-server units=/run/systemd/system first backups
     mount -t tmpfs -o mode=755 backups $dir
-    manual storage.md 'Nightly backups' sh | grep -v 'systemctl edit' >steps
+    manual backup.md 'Nightly backups' sh | grep -v 'systemctl edit' >steps
     bash -eux steps
     systemctl show kfs-backup.timer --property NextElapseUSecRealtime | grep ' 02:[0-3]'
     systemctl show kfs-backup --property Environment | grep -w KEEP=7
@@ -160,14 +159,14 @@ automount_recovers_from_the_start_limit() {
     systemctl show mnt-files.automount --property Result | grep mount-start-limit-hit
     fails runuser -u alice touch /mnt/files/lost
 
-    manual README.md "systemd's start limit" sh >steps
+    manual troubleshooting.md 'An automount has stopped' sh >steps
     bash -eux steps
     grep hello /mnt/files/notes/first
 }
 
 autofs_map_mounts() {
     echo '/mnt/kfs /etc/auto.kfs' >/etc/auto.master
-    manual README.md autofs text >/etc/auto.kfs
+    manual boot.md 'With autofs' text >/etc/auto.kfs
     systemctl start autofs
     runuser -u alice cp /mnt/kfs/alice/notes/{first,third}
     grep hello /mnt/files/notes/third
@@ -211,6 +210,14 @@ outbox_recipe_delivers_and_announces_a_file() {
     eventually test ! -e /srv/outbox/report
     [ "$(from_server /inbox/report)" = delivered ]
     systemctl stop kfs-outbox.timer kfs-announce.service
+}
+
+user_unit_syncs_a_folder() {
+    kfs login alice@kafka1:9092 --password-file - <<<'a password'
+    { manual sync.md 'Sync a folder' sh | grep -e --init && manual sync.md 'Start it at login' sh; } >steps
+    bash -eux steps
+    echo synced >~/Documents/note
+    eventually from_server /Documents/note
 }
 
 "$@"

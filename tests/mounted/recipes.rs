@@ -1,7 +1,7 @@
 //! Runs the blocks of `mount/docs/recipes.md`; `recipes.sh` has the steps.
 
 use crate::shared;
-use harness::{Scratch, command, run};
+use harness::{Cluster, Scratch, command, run};
 use std::path::Path;
 use std::process::Command;
 
@@ -29,17 +29,21 @@ fn updatedb_stays_out() {
     follow("updatedb");
 }
 
-/// The namespaces hide every change to the system, and end every process with the script.
 fn follow(recipe: &str) {
-    let (cluster, scratch, tests) = (shared(), Scratch::new("recipe"), Path::new(env!("CARGO_MANIFEST_DIR")));
-    let (alice, bob) = (format!("{recipe}alice"), format!("{recipe}bob"));
+    run_steps(shared(), recipe, &format!("{recipe}alice"), &format!("{recipe}bob"));
+}
+
+/// Runs a test of `recipes.sh` or `guides.sh` with two new users. The namespaces hide every change to the system, and end
+/// every process with the script.
+pub fn run_steps(cluster: &Cluster, test: &str, alice: &str, bob: &str) {
+    let (scratch, tests) = (Scratch::new("recipe"), Path::new(env!("CARGO_MANIFEST_DIR")));
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--propagation", "private", "--pid", "--mount-proc", "--kill-child", "bash"]);
-    shell.arg(tests.join("mounted/recipes.sh")).arg(recipe).current_dir(scratch.path());
+    shell.arg(tests.join("mounted/recipes.sh")).arg(test).current_dir(scratch.path());
     cluster.set_env(&mut shell);
-    shell.env("MANUAL", tests.join("../mount/docs/recipes.md")).env("DATA", cluster.data());
+    shell.env("TOP", tests.join("..")).env("DATA", cluster.data());
     shell.env("UNPACKED", std::env::home_dir().unwrap().join(".cache/kfs-tests/debian"));
-    shell.env("SOURCE", cluster.source(&alice)).env("ALICE", alice).env("BOB", bob);
+    shell.env("SOURCE", cluster.source(alice)).env("ALICE", alice).env("BOB", bob);
     shell.env("PORT", run::free_port().to_string());
     command::run(&mut shell, command::SCRIPT_BOUND).unwrap().done().unwrap_or_else(|error| panic!("{error:#}"));
 }

@@ -1,10 +1,16 @@
 # shellcheck shell=bash
-# Follows one recipe of $MANUAL, in the namespaces that recipes.rs creates. $ALICE and $BOB name new kfs users.
+# Follows one recipe or guide, in the namespaces that recipes.rs creates. $ALICE and $BOB name new kfs users.
 set -euo pipefail
 [ $$ = 1 ] || { echo "This script replaces system directories. Run it through recipes.rs." >&2; exit 2; }
 export LC_ALL=C.UTF-8 PATH=$PWD:$PATH:/usr/sbin XDG_RUNTIME_DIR=/run XDG_STATE_HOME=$PWD
-files=/mnt/kfs/alice
-page=$(sed "s/alice@kafka1:9092/$SOURCE/" "$MANUAL")
+files=/mnt/kfs/alice password='unstretched test password'
+
+# Selects a page, with this test's addresses. Further arguments go to sed.
+open_page() {
+    local -
+    set +x
+    page=$(sed -e "s/alice@kafka1:9092/$SOURCE/; s/kafka1:9092/${SOURCE#*@}/; s/:9480/:$PORT/" "${@:2}" "$TOP/$1")
+}
 
 # Prints the blocks in language $2 under the heading $1, and fails if there are none.
 manual() {
@@ -16,7 +22,7 @@ manual() {
 follow() { manual "$1" sh >"$1.sh" && sh -e "$1.sh"; }
 soon() { until "$@"; do ((SECONDS < 280)) || return; sleep 0.2; done; }
 as() { kfs "$2" --credential "/etc/kfs/$1.cred" "${@:3}"; }
-add_user() { kfs-server user add "$2" --data "$DATA" --password-file - --credential "/etc/kfs/$1.cred" <<<'a password'; }
+add_user() { kfs-server user add "$2" --data "$DATA" --password-file - --credential "/etc/kfs/$1.cred" <<<"$password"; }
 
 isolate() {
     # Copies of other tests' mounts would keep those alive.
@@ -130,6 +136,12 @@ test_updatedb() {
 
 set -x
 isolate
-add_user alice "$ALICE"
-"test_$1"
-kfs flush $files
+if [[ $1 = *_guide ]]; then
+    . "$TOP/tests/mounted/guides.sh"
+    "test_$1"
+else
+    open_page mount/docs/recipes.md
+    add_user alice "$ALICE"
+    "test_$1"
+    kfs flush $files
+fi

@@ -27,6 +27,10 @@ for program in kfs kfs-mount kfs-server; do
     test -s /usr/share/man/man1/$program.1.gz
     bash -n /usr/share/bash-completion/completions/$program
 done
+test -s /usr/share/doc/kfs/proto/SECURITY.md
+diff -r /usr/share/doc/kfs{,-server}/server
+grep -roP --include '*.md' '\]\(\K[^#:)]+(?=[#)])' /usr/share/doc/kfs{,-server} |
+    while IFS=: read -r page target; do test -e "${page%/*}/$target"; done
 
 sed -i "s/^# brokers = .*/brokers = \"$BROKERS\"/" /etc/kfs-server/config.toml
 kfs-server init --data /var/lib/kfs-server
@@ -38,7 +42,7 @@ kfs-server user add alice --config /etc/kfs-server/config.toml --credential /etc
     --password-file - --timeout 90s <<<'a password'
 install -m 600 /usr/share/kfs/config.toml /etc/kfs/
 
-grep '^alice@.*x-systemd.automount' "$TESTS/../packaging/README.md" | sed "s/kafka1:9092/$BROKERS/" >/etc/fstab
+grep '^alice@.*x-systemd.automount' "$TESTS/../mount/docs/boot.md" | sed "s/kafka1:9092/$BROKERS/" >/etc/fstab
 mkdir units
 /usr/lib/systemd/system-generators/systemd-fstab-generator "$PWD"/units{,,}
 findings=$(systemd-analyze verify --man=no kfs-server.service kfs-backup.{service,timer} units/mnt-files.{mount,automount} 2>&1)

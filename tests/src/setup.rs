@@ -1,4 +1,4 @@
-//! The README's set-up, which users and mounts get by default: a quota, protected history and `share_dirs`.
+//! The guides' set-up, which users and mounts get by default: a quota, protected history and `share_dirs`.
 
 use crate::Cluster;
 use anyhow::Result;

@@ -122,20 +122,50 @@ fn nothing_is_unfinished_or_switched_off() {
     assert_none("is unfinished or switched off", found);
 }
 
+/// The targets of the Markdown links in `text`.
+fn links(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|rest| rest.split(')').next()).filter(|target| !target.contains("://"))
+}
+
+/// The anchors of a page's headings.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page.split("```").step_by(2).flat_map(str::lines).filter(|line| line.starts_with('#'));
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches(['#', ' ']).to_lowercase().replace(' ', "-");
+        words.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
+    };
+    headings.map(anchor).collect()
+}
+
 #[test]
-fn every_link_in_a_document_leads_to_a_file() {
+fn every_link_in_a_document_leads_to_a_file_and_its_heading() {
     let mut found = Vec::new();
     for path in files().into_iter().filter(|path| path.ends_with(".md")) {
-        let directory = top().join(&path).parent().expect("a file lies in a directory").to_owned();
-        for target in text(&path).unwrap_or_default().split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let file = target.split('#').next().unwrap_or_default();
-            let is_crate_page = path == "README.md" && file.ends_with("/README.md");
-            if !(file.is_empty() || is_crate_page || file.contains("://") || directory.join(file).exists()) {
+        for target in links(&text(&path).unwrap_or_default()) {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let file = if file.is_empty() { top().join(&path) } else { top().join(&path).with_file_name(file) };
+            let has_anchor = |page: String| anchors(&page).iter().any(|known| known == anchor);
+            if !(file.exists() && (anchor.is_empty() || std::fs::read_to_string(&file).is_ok_and(has_anchor))) {
                 found.push(format!("{path}: {target}"));
             }
         }
     }
     assert_none("links to nothing", found);
+}
+
+#[test]
+fn the_readme_lists_every_page_of_the_manual_and_the_guides_are_short() {
+    let readme = text("README.md").expect("the page is UTF-8");
+    let mut pages = files();
+    pages.retain(|path| path.contains("/docs/") && !links(&readme).any(|target| target == path));
+    assert_none("is missing from the README's table", pages);
+
+    let guides = readme.lines().find(|line| line.starts_with("| Guides |")).expect("the README lists the guides");
+    let is_long = |guide: &&str| text(guide).unwrap_or_default().split_whitespace().count() >= 600;
+    assert_none(
+        "has 600 words or more; move rules to spec/",
+        links(guides).filter(is_long).map(str::to_owned).collect(),
+    );
 }
 
 /// The components of `mount/fs/src`, and the components that each may use besides `context`.

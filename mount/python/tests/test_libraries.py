@@ -78,7 +78,7 @@ def test_duckdb_reads_patterns_and_replaces_files(fs, top):
 
 
 def test_the_guides_examples_run(fs, tmp_path, monkeypatch):
-    guide = (Path(__file__).parents[2] / "docs/spec/python.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/python.md").read_text()
     program = "\n".join(re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL))
     expected = re.findall(r"^ *print\(.*\) +# (.*)", program, re.MULTILINE)
     monkeypatch.chdir(tmp_path)

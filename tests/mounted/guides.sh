@@ -1,0 +1,149 @@
+# shellcheck shell=bash
+# The steps of guides.rs. They use the helpers of recipes.sh.
+export HOME=$PWD/home SHELL=/bin/bash TERM=dumb
+# `df` shows the quota only on a disk that is larger.
+mount -n -t tmpfs -o mode=755,size=200g tmpfs /var/lib
+mkdir "$HOME"
+cd "$HOME"
+
+# Runs the page's sections whose heading matches $1 and not $2, in one shell on a terminal. Prompts get $answer, or else
+# the password. A `sh` block must succeed, and a `console` block must print what it shows.
+guide() {
+    awk -v only="${1:-}" -v except="${2:-^$}" '
+        /^```/ {
+            if (fence == "```console" && wanted) print "} >/run/printed 2>&1 || true; printed <<\"END\"\n" shown "END"
+            fence = fence ? "" : $0
+            if (fence == "```console" && wanted) { print "{"; shown = "" }
+            next
+        }
+        !fence && sub(/^#+ /, "") { wanted = $0 ~ only && $0 !~ except }
+        wanted && fence == "```sh"
+        wanted && fence == "```console" { if (sub(/^\$ /, "")) print; else shown = shown $0 "\n" }
+    ' <<<"$page" | grep . >/run/guide
+    # With job control, a background job outlives the terminal.
+    echo '[ -z "$!" ] || echo $! >/run/job' >>/run/guide
+    printf '%s\n' "${answer:-$password}"{,,,} | script -qec 'BASH_XTRACEFD=9 bash -mexo pipefail /run/guide 9>&2' /dev/null
+}
+
+# Compares the output of a `console` block with its text on stdin, where `...` stands for anything.
+printed() {
+    local vary='s/[0-9-]{10}T[0-9:.]+Z/TIME/g; s/@[0-9]+ */@N /g; s/([0-9a-f]{8}-){3}[0-9a-f]{8}/KEY/g' pattern
+    pattern=$(sed -E "$vary"'; s/[][*?\\]/\\&/g' | sed -zE 's/\.\.\.\n?/*/g')
+    # shellcheck disable=SC2053
+    [[ $(sed -E "$vary" /run/printed) = $pattern ]]
+}
+export -f printed
+
+# Gives the user what the guide to first files does: a saved login and a mount.
+log_in() {
+    add_user "$1" "$1"
+    kfs login "$1@${SOURCE#*@}" --password-file - <<<"$password"
+    mkdir -p ~/files
+    kfs-mount -o share_dirs ~/files
+}
+
+test_server_guide() {
+    unset KFS_CONFIG
+    rm -rf /etc/kfs/* /etc/kfs-server
+    local server=(--config /etc/kfs-server/config.toml)
+    open_page server/docs/setup.md
+    local setup=$page
+    guide '' systemd
+    [[ -s kfs-recovery.key && -s alice.cred ]]
+    grep User:alice kfs-topics.sh
+
+    mkdir photos && echo picture >photos/a.jpg
+    open_page mount/docs/first-files.md
+    guide
+    cmp {photos,saved}/a.jpg
+
+    open_page server/docs/run.md
+    guide '' standby
+    mkdir keys && cp /var/lib/kfs-server/{cluster.key,recovery.pub,server.toml} keys
+    # An empty directory stands for the new machine's.
+    mount -t tmpfs -o mode=700 tmpfs /var/lib/kfs-server
+    guide standby
+    kfs-server check "${server[@]}"
+    umount /var/lib/kfs-server
+
+    open_page server/docs/backup.md -e "s| /backup/| $PWD/backup/|g; s|\"/backup/|\"$PWD/backup/|"
+    mkdir backup
+    guide '' '^Nightly backups$|Restore'
+    kfs-server restore backup/nightly/* --check
+    kfs rm /note.txt
+    kill "$(</run/job)"
+    soon test ! -e "/proc/$(</run/job)"
+    rm -r /var/lib/kfs-server
+    sed -i '1i prefix = "restored"' "${server[1]}"
+    guide Restore
+    page=$setup KFS_CONFIG=${server[1]} guide 'by hand'
+    [[ $(kfs cat --credential alice.cred --prefix restored /note.txt) = hello ]]
+}
+
+test_boot_guide() {
+    add_user alice alice
+    mv /etc/kfs/alice.cred .
+    # mount(8) looks for its helpers in /sbin, and gives them a fixed PATH.
+    for dir in /sbin /usr/local/bin; do mount -t tmpfs -o mode=755 tmpfs $dir; done
+    cp "$TOP"/packaging/{mount.kfs,umount.fuse.kfs} /sbin
+    ln -s "$(command -v kfs-mount)" /usr/local/bin
+    # The boot test runs the guide with systemd.
+    open_page mount/docs/boot.md -e /^systemctl/d
+    manual 'With fstab' fstab >/etc/fstab
+    guide
+    setpriv --reuid alice --regid alice --clear-groups sh -c 'echo hello >/mnt/files/note'
+    if setpriv --reuid nobody cat /mnt/files/note; then exit 1; fi
+    umount /mnt/files
+    [[ $(as alice cat /note) = hello ]]
+}
+
+test_scripts_guide() {
+    log_in alice
+    install -m 644 /etc/kfs/alice.cred .
+    mkdir site && echo welcome >site/index.html
+    open_page mount/docs/scripts.md
+    guide | tee log
+    grep '^no report today' log
+    [[ $(tar -xzOf recent/backup/site.tar.gz site/index.html) = welcome && $(ls files/backup | xargs) = 'index.html site.tar.gz' ]]
+}
+
+test_sync_guide() {
+    log_in alice
+    open_page mount/docs/sync.md
+    guide '^Sync'
+    soon eval 'kfs status Documents | grep pid'
+    guide '' '^Sync|at login|question'
+    mkdir Documents/photos
+    touch Documents/{debug,release}.log Documents/photos/{1..20}.jpg
+    kfs flush Documents
+    guide question
+    kfs flush Documents
+    [[ $(ls files/Documents | xargs) = 'photos release.log todo.txt' && -e Documents/photos/20.jpg ]]
+}
+
+test_undo_guide() {
+    log_in alice
+    echo draft | kfs put - /report.txt
+    # A pause sets a mark.
+    sleep 2
+    echo mistake >files/report.txt
+    mkdir files/project
+    echo one | tee files/{project/plan.txt,secrets.env}
+    open_page mount/docs/undo.md -e "s/--at @10/--at $(kfs versions /report.txt | awk 'NR == 1 { print $1 }')/"
+    cd files
+    answer=y guide
+    [[ $(cat old-report.txt project/* | xargs) = 'draft one' && $(ls project) = plan.txt ]]
+    if kfs undelete secrets.env; then exit 1; fi
+}
+
+test_share_guide() {
+    log_in alice
+    HOME=$PWD/bob log_in bob
+    mkdir files/project
+    open_page mount/docs/share.md
+    guide '^Share'
+    HOME=$PWD/bob guide 'Open|Verify'
+    [[ $(cat {files,bob}/project/review.txt | xargs) = 'looks good looks good' ]]
+    guide '^End'
+    as bob shares | grep '^/Shared/alice/project  owner'
+}
