@@ -67,6 +67,22 @@ use_bundled_libraries() {
     trap 'mv "$saved_environment"{.off,}' EXIT
 }
 
+# Sets `portable_toolchain` to a directory with conda-forge's GCC and glibc 2.28, and installs those if necessary.
+need_portable_toolchain() {
+    portable_toolchain=$PWD/target/portable/toolchain
+    [ ! -e "$portable_toolchain/complete" ] || return 0
+    if ! command -v micromamba >/dev/null; then
+        echo "micromamba was not found. It fetches the compiler for glibc 2.28. Install it, or use packaging/install." >&2
+        exit 1
+    fi
+    echo "Installing GCC and glibc 2.28 in $portable_toolchain" >&2
+    rm -rf "$portable_toolchain"
+    micromamba create -qy -p "$portable_toolchain" -c conda-forge sysroot_linux-64=2.28 gxx_impl_linux-64=14 </dev/null
+    # This GCC would add its own directory to each program's run path.
+    sed -i 's/%{!static:-rpath [^}]*}//' "$portable_toolchain"/lib/gcc/*/*/specs
+    touch "$portable_toolchain/complete"
+}
+
 # For the `kerberos` and `oidc` features.
 need_login_libraries() {
     need_packages libsasl2-dev libcurl4-openssl-dev
