@@ -135,7 +135,7 @@ END
     on_host docker run --rm --user 1000 -v "$PWD/data:/var/lib/kfs" localhost/kfs sh -c 'cd; kfs-server init --data server'
     test -s data/server/cluster.key
     # Docker's classic image store reads this format.
-    on_host podman rmi localhost/kfs
+    on_host podman rmi --force localhost/kfs
     on_host podman pull "docker-archive:$(echo kfs-*.oci.tar)"
     on_host docker run --rm localhost/kfs kfs --version
 }
