@@ -2,6 +2,7 @@
 
 mod desktop;
 pub(super) mod folders;
+mod turn;
 
 use super::terminal::Terminal;
 use crate::location::spelling::{self, Intent};
@@ -19,6 +20,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use turn::Turn;
 
 /// How long a flush may outlast its timeout to end its session.
 const LOGOUT_TIME: Duration = Duration::from_secs(2);
@@ -111,6 +113,10 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
 
 /// `kfs flush` for a folder whose sync is not running.
 pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
+    let _turn = Turn::wait(&dir, Some(deadline))?;
+    if status::flush::ask(&dir, deadline)? {
+        return Ok(());
+    }
     sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Some(deadline))
 }
 
@@ -141,8 +147,10 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let monitor = Arc::new(Monitor::new(&dir, &pairing, Arc::new(Terminal::default())));
     monitor.events.push(|queue| queue.requests.extend(&requests));
     answer.enqueue(&monitor);
+    let turn = flush_deadline.is_none().then(|| Turn::wait(&dir, None)).transpose()?;
     // A new folder is created only after the login has succeeded.
     let mut folder = is_paired.then(|| Folder::open(&dir, &monitor)).transpose()?;
+    drop(turn);
     if let Some(address) = args.metrics {
         status::metrics::serve(address, &dir, monitor.clone())?;
     }

@@ -134,6 +134,21 @@ fn a_purge_names_the_copies_of_editors() {
 }
 
 #[test]
+fn flushes_and_a_sync_can_start_together() {
+    let user = User::add(shared(), "sync-together");
+    user.sh("mkdir a");
+    user.pair(&["a"]);
+    user.sh("echo new >a/file");
+    let (flushes, mut syncer) = ([user.start("flush a"), user.start("flush a")], user.start("sync a"));
+    for mut flush in flushes {
+        assert_eq!(flush.wait(BOUND).unwrap().code(), Some(0));
+    }
+    assert_eq!(user.output("cat /s/file"), "new\n");
+    eventually("the sync's start", || user.status("a")["state"] == "synced");
+    assert!(syncer.ended().is_none());
+}
+
+#[test]
 fn a_flush_does_not_wait_for_a_remote_file_that_keeps_growing() {
     let user = User::add(shared(), "agree-growing");
     user.sh("mkdir a; head -c 2M /dev/urandom >a/log");
