@@ -351,7 +351,7 @@ impl Report {
                 let time = self.polled_at.as_ref().map(|time| format!(" as of {time}")).unwrap_or_default();
                 let except =
                     if self.skipped.count + self.differences.count > 0 { ", except for the paths below" } else { "" };
-                format!("up to date{time}{except}: {} files", self.files)
+                format!("up to date{time}{except}: {} file{}", self.files, if self.files == 1 { "" } else { "s" })
             }
         };
         let mut lines = vec![format!("{} is paired with {}{pid}", self.folder, self.remote), state];

@@ -104,7 +104,9 @@ where
 pub(super) fn with_feature_hint(reason: String) -> String {
     let features = [("No provider for SASL mechanism GSSAPI", "kerberos"), ("OIDC depends on libcurl", "oidc")];
     match features.into_iter().find(|(complaint, _)| reason.contains(complaint)) {
-        Some((_, feature)) => format!("{reason}; install the kfs packages, or build with `--features {feature}`"),
+        Some((_, feature)) => {
+            format!("{reason}; install the Debian packages of kfs, or build with `--features {feature}`")
+        }
         None if reason.contains("RC2") => format!("{reason}; install OpenSSL's legacy provider"),
         None => reason,
     }
