@@ -22,6 +22,8 @@ const BULK: &str = "raw.bulk";
 /// About the size of a sealed getattr request or reply.
 const SMALL_BYTES: usize = 200;
 const BULK_BYTES: usize = 512 << 10;
+/// An idempotent producer's limit. With more records queued, librdkafka's thread spins and takes a core from the broker.
+const BULK_IN_FLIGHT: i32 = 5;
 /// The longest that a record may take before the measurement is given up.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -181,9 +183,9 @@ impl Raw {
             let read = scope.spawn(|| (0..records).try_for_each(|_| next(&reading).map(drop)));
             for i in 0..records {
                 send(&writing, BULK, &values[i % values.len()])?;
-                writing.poll(Duration::ZERO);
+                wait_for_deliveries(&writing, BULK_IN_FLIGHT - 1)?;
             }
-            writing.flush(10 * TIMEOUT)?;
+            wait_for_deliveries(&writing, 0)?;
             read.join().expect("no thread panics")
         })?;
         Ok(megabytes / start.elapsed().as_secs_f64())
@@ -197,6 +199,18 @@ impl Drop for Raw {
             eprintln!("kfs-bench: the echo failed: {error:#}");
         }
     }
+}
+
+/// Waits until at most `most` records are unacknowledged. `flush` and short polls would spin.
+fn wait_for_deliveries(producer: &BaseProducer, most: i32) -> Result<()> {
+    let start = Instant::now();
+    producer.poll(Duration::ZERO);
+    while producer.in_flight_count() > most {
+        ensure!(start.elapsed() < TIMEOUT, "a raw record was not acknowledged within {TIMEOUT:?}");
+        std::thread::sleep(Duration::from_micros(300));
+        producer.poll(Duration::ZERO);
+    }
+    Ok(())
 }
 
 /// Waits for the next record and returns its length.

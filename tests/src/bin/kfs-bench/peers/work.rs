@@ -131,18 +131,23 @@ pub fn all(remote: &mut dyn Remote, name: &str, data: &TestData) -> Result<Resul
     let (files, size) = (data.files, &data.tree);
     let file = |number: usize| numbered(&small, number);
     let mut results = Results::new();
+    // A row must not pay for the changes that the previous one has left unsent.
+    let settle = |dir: &Path| File::open(dir)?.sync_all();
 
     fs::create_dir(&small)?;
     let took = timed(|| (0..files).try_for_each(|number| Ok(fs::write(file(number), &data.content)?)))?;
     results.push(files as f64 / took);
+    settle(&small)?;
     results.push(files as f64 / timed(|| create_in_parallel(&dir.join("beside"), files, &data.content))?);
+    settle(&dir.join("beside"))?;
 
     fs::create_dir(&tree)?;
     let untar = timed(|| program("tar", &["-xf".as_ref(), &data.archive, "-C".as_ref(), &tree]))?;
-    let sync = timed(|| Ok(File::open(&tree)?.sync_all()?))?;
+    let sync = timed(|| Ok(settle(&tree)?))?;
     results.push(size.files as f64 / untar);
     results.push(size.files as f64 / (untar + sync));
     results.push(size.files as f64 / timed(|| program("cp", &["-r".as_ref(), &tree, &copy]))?);
+    settle(&copy)?;
     results.push(size.files as f64 / timed(|| program("rm", &["-rf".as_ref(), &copy]))?);
 
     cold(remote)?;

@@ -11,7 +11,7 @@ use harness::{Scratch, sh};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const RANDOM_READS_FOR: Duration = Duration::from_secs(4);
@@ -27,6 +27,13 @@ enum Unit {
 impl Unit {
     fn compare(self, line: &mut Line, peer: &str, ours: f64, theirs: f64) {
         line.compare(peer, theirs, if matches!(self, Unit::Rate) { ours / theirs } else { theirs / ours });
+    }
+
+    /// `builds` has the figure of the build under test, and then those of the baselines.
+    fn compare_builds(self, line: &mut Line, baselines: &[PathBuf], builds: &[f64]) {
+        for (dir, theirs) in baselines.iter().zip(&builds[1..]) {
+            self.compare(line, &dir.file_name().unwrap_or_default().to_string_lossy(), builds[0], *theirs);
+        }
     }
 }
 
@@ -52,7 +59,9 @@ impl Bench<'_> {
             let rates = Vec::from_iter(results.iter().map(|result| result[index].0));
             self.record_builds(what, Unit::Rate, &rates, &[("sshfs", sshfs), ("raw Kafka", raw)]);
             for (at, process) in ["broker", "server", "mount"].into_iter().enumerate() {
-                self.costs.record(&format!("CPU time of the {process} per GiB {how}, s"), results[0][index].1[at]);
+                let seconds = Vec::from_iter(results.iter().map(|result| result[index].1[at]));
+                let line = self.costs.record(&format!("CPU time of the {process} per GiB {how}, s"), seconds[0]);
+                Unit::Time.compare_builds(line, &self.args.baselines, &seconds);
             }
         }
         Ok(())
@@ -122,9 +131,7 @@ impl Bench<'_> {
     fn record_builds(&mut self, what: &str, unit: Unit, builds: &[f64], peers: &[(&str, f64)]) {
         let line = self.speeds.record(what, builds[0]);
         peers.iter().for_each(|(peer, theirs)| unit.compare(line, peer, builds[0], *theirs));
-        for (dir, theirs) in self.args.baselines.iter().zip(&builds[1..]) {
-            unit.compare(line, &dir.file_name().unwrap_or_default().to_string_lossy(), builds[0], *theirs);
-        }
+        unit.compare_builds(line, &self.args.baselines, builds);
     }
 }
 
