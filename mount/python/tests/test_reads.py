@@ -87,10 +87,12 @@ def test_an_open_file_keeps_its_version(fs, top):
 def test_a_read_fails_rather_than_mix_versions(dev, fs, top, is_replaced):
     # More extents than an open file knows at first.
     path, offsets = f"{top}/file", range(0, 300 * MIB, MIB)
-    with open(f"{dev.mount}{path}", "wb", buffering=0) as local:
+    with open(f"{dev.mount}{top}/original", "wb", buffering=0) as local:
         for offset in offsets:
             os.pwrite(local.fileno(), b"1", offset)
         os.fsync(local.fileno())
+    # The mount releases its file in the background, and until then a replaced version stays readable.
+    fs.cp_file(f"{top}/original", path)
     with fs.open(path) as file:
         assert file.read(1) == b"1"
         if is_replaced:
