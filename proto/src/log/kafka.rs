@@ -208,10 +208,13 @@ impl Cluster {
             return incidents::refused(LogError::Unreachable { brokers: self.settings.brokers.clone(), reason });
         }
         let reason = last_error.refused().or_else(|| self.view.partial_outage()).or_else(|| last_error.reason());
-        LogError::Unreachable {
-            brokers: self.settings.brokers.clone(),
-            reason: reason.unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
+        let mut reason = reason.unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout));
+        // A secured listener closes plain connections, and librdkafka reports no cause for that.
+        if last_error.code() == Some(RDKafkaErrorCode::AllBrokersDown) && !self.settings.is_secured() {
+            reason += "; if Kafka needs TLS or a login, put its settings under [kafka] in a configuration file \
+                that you can read";
         }
+        LogError::Unreachable { brokers: self.settings.brokers.clone(), reason }
     }
 
     fn no_topic(&self, topic: Topic) -> LogError {

@@ -142,6 +142,16 @@ fn a_failed_connection_names_its_cause() {
 }
 
 #[test]
+fn a_listener_that_closes_plain_connections_gets_a_hint_about_tls() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let settings = KafkaSettings::new(listener.local_addr().unwrap().to_string(), "t");
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.read(&mut [0; 4096]))));
+    let error = KafkaLog::connect(KafkaSettings { timeout: Duration::from_secs(2), ..settings });
+    let error = error.err().expect("this is no broker").to_string();
+    assert!(error.contains("if Kafka needs TLS"), "{error}");
+}
+
+#[test]
 fn secrets_do_not_show() {
     let mut settings = KafkaSettings::new("b:1", "t");
     for key in ["sasl.password", "ssl.key.password", "ssl.key.pem", "sasl.oauthbearer.client.secret"] {
