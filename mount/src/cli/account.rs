@@ -67,7 +67,11 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
 fn login(options: &Options, name: Option<String>, has_moved: bool) -> anyhow::Result<()> {
     // New brokers must not inherit the prefix of a saved login.
     let given = Config::load(options)?;
-    let config = without_credential(if given.brokers.is_some() { given } else { load_config(options)? })?;
+    let config = match given.brokers {
+        Some(_) => SavedLogin::with_earlier_file(options, given)?,
+        None => load_config(options)?,
+    };
+    let config = without_credential(config)?;
     let user = user_of(&config)?;
     let saved = SavedLogin::prepare(options, &config, user.as_str(), has_moved).context("cannot log in")?;
     let file = saved.credential();

@@ -174,6 +174,20 @@ impl SavedLogin {
         })
     }
 
+    /// Adds the file that an earlier login at this address named, since it may have Kafka's TLS and SASL settings.
+    pub fn with_earlier_file(options: &Options, config: Config) -> anyhow::Result<Config> {
+        let is_same = |login: &SavedLogin| login.prefix == config.prefix && login.is_for_user(&config);
+        let earlier = SavedLogin::of_cluster(options, &config).into_iter().rfind(is_same);
+        let earlier = earlier.filter(|login| !damage::is_altered(login));
+        match earlier.and_then(|login| login.config).filter(|file| !names_config(options) && file.exists()) {
+            Some(file) => {
+                let (brokers, prefix, user) = (config.brokers, Some(config.prefix), config.user);
+                Ok(Config::load(&Options { config: Some(file), brokers, prefix, user, ..options.clone() })?)
+            }
+            None => Ok(config),
+        }
+    }
+
     /// The most recent login that agrees with the options, and the configuration that uses its credential.
     pub fn find(options: &Options) -> anyhow::Result<Option<(SavedLogin, Config)>> {
         let config = Config::load(options)?;

@@ -43,6 +43,20 @@ impl Machine {
 }
 
 #[test]
+fn a_second_login_gets_the_file_of_the_first_only_at_its_address() {
+    let machine = Machine::new();
+    machine.log_in("alice", 1);
+    let has_file = |brokers| {
+        let options = Options { config: None, ..machine.options(Some("alice"), Some(brokers)) };
+        let config = SavedLogin::with_earlier_file(&options, Config::load(&options).unwrap()).unwrap();
+        assert_eq!(config.brokers.as_deref(), Some(brokers));
+        config.files.contains(&machine.0.path().join("config.toml"))
+    };
+    assert!(has_file(BROKERS));
+    assert!(!has_file("127.0.0.1:2"));
+}
+
+#[test]
 fn seeded_damage_to_a_login_never_selects_another_one() {
     let machine = Machine::new();
     let (bob, alice) = (machine.log_in("bob", 1), machine.log_in("alice", 2));
