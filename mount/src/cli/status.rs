@@ -157,7 +157,8 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
             Value::Null => String::new(),
             age => format!(" (the oldest for {:.1} s)", seconds(age)),
         },
-        indicatif::BinaryBytes(number(&status["dirty_bytes"]) + total("upload_bytes")),
+        // Written content counts as dirty during its upload too.
+        indicatif::BinaryBytes(number(&status["dirty_bytes"]).max(total("upload_bytes"))),
     ));
     for unsent in status["unsent"].as_array().into_iter().flatten() {
         lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
