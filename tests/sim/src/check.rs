@@ -427,7 +427,9 @@ fn in_order(
 fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Result<(), String> {
     let Writes { segment, model, by_id, .. } = *writes;
     let mut by_operation: BTreeMap<usize, Vec<Position>> = BTreeMap::new();
-    let is_change = |operation: &Operation| matches!(operation.found, Found::Changed(_) | Found::Refused { .. });
+    let is_change = |operation: &Operation| {
+        matches!(operation.found, Found::Changed(_) | Found::Extended { .. } | Found::Refused { .. })
+    };
     let changes: BTreeSet<usize> =
         segment.operations.iter().filter(|(_, operation)| is_change(operation)).map(|(number, _)| *number).collect();
     let written = |(number, operation): &(usize, &Operation)| match operation.found {
@@ -522,7 +524,17 @@ fn linearizable(writes: &Writes<'_>, ahead: &LocalChanges, fresh: usize) -> Resu
         }
         let place = match &operation.found {
             Found::Nothing | Found::Failed(_) | Found::Counted(_) => None,
-            Found::Changed(result) => {
+            // A mount sends nothing if the file is long enough already, and its unsent writes will set the times.
+            Found::Extended { ino, end } if !by_operation.contains_key(&number) => {
+                if let Some(unsent) = unsent(*ino)
+                    && unsent.find_position(since(*ino), to, |whole| whole.len() as u64 >= *end).is_none()
+                {
+                    return wrong(format!("it is not in the log, and the file was shorter than {end} up to {to}"));
+                }
+                None
+            }
+            found @ (Found::Changed(_) | Found::Extended { .. }) => {
+                let result = if let Found::Changed(result) = found { *result } else { Ok(()) };
                 // Earlier requests of the operation only flushed data; the last one is the change itself.
                 let Some(at) = by_operation.get(&number).and_then(|places| places.last()) else {
                     if result.is_ok() {

@@ -192,6 +192,11 @@ pub enum Found {
     Failed(Failure),
     /// A change, which the server agreed to or refused.
     Changed(Result<(), Refusal>),
+    /// A successful fallocate that makes the file reach `end`.
+    Extended {
+        ino: u64,
+        end: u64,
+    },
     /// A change that the mount refused locally because of one of these directory entries.
     Refused {
         refusal: Refusal,

@@ -86,7 +86,10 @@ pub fn involved_inodes(found: &Found) -> Vec<u64> {
         Found::Entry { dir, entry, .. } => {
             [Some(*dir), entry.as_ref().map(|entry| entry.ino)].into_iter().flatten().collect()
         }
-        Found::Inode { ino, .. } | Found::Content { ino, .. } | Found::Mark { ino, .. } => vec![*ino],
+        Found::Inode { ino, .. }
+        | Found::Content { ino, .. }
+        | Found::Mark { ino, .. }
+        | Found::Extended { ino, .. } => vec![*ino],
         Found::Names { dir, .. } => vec![*dir],
         Found::Refused { names, .. } => names.iter().map(|(dir, _)| *dir).collect(),
         Found::Nothing | Found::Failed(_) | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => Vec::new(),
@@ -128,7 +131,12 @@ fn matches(model: &Model, found: &Found, at: Position) -> bool {
                 _ => false,
             }
         }),
-        Found::Nothing | Found::Failed(_) | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => true,
+        Found::Nothing
+        | Found::Failed(_)
+        | Found::Changed(_)
+        | Found::Extended { .. }
+        | Found::Written { .. }
+        | Found::Counted(_) => true,
     }
 }
 

@@ -198,7 +198,11 @@ impl Work {
             self.fs.release(opened.handle)?;
             changed
         };
-        self.change(text, changing).await;
+        let done = |_: &()| match how {
+            FallocateHow::Extend => Found::Extended { ino: found.ino, end: u64::from(range.offset + range.len) },
+            _ => Found::Changed(Ok(())),
+        };
+        self.change_as(text, Vec::new(), changing, done).await;
     }
 
     pub(super) async fn clone_range(

@@ -68,6 +68,12 @@ fn random_seeds_break_no_guarantee() {
     assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
 }
 
+#[test]
+fn a_fallocate_within_a_file_with_unsent_writes_needs_no_request() {
+    let broken = violations_of(2, |number| Plan::draw([619, 642][number as usize]));
+    assert!(broken.is_empty(), "see `cargo sim --seed N`:\n{}", broken.join("\n"));
+}
+
 /// Seeds that once found bugs. Their plans may have changed since.
 const REGRESSION_SEEDS: &[u64] = &[
     20_007_961, 166, 2380, 4031, 1_001_228, 1_003_254, 1_005_248, 1_006_180, 1_007_146, 1_008_923, 1_009_847,
