@@ -210,7 +210,8 @@ impl Cluster {
         let reason = last_error.refused().or_else(|| self.view.partial_outage()).or_else(|| last_error.reason());
         let mut reason = reason.unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout));
         // A secured listener closes plain connections, and librdkafka reports no cause for that.
-        if last_error.code() == Some(RDKafkaErrorCode::AllBrokersDown) && !self.settings.is_secured() {
+        let is_unexplained = last_error.code() == Some(RDKafkaErrorCode::AllBrokersDown);
+        if is_unexplained && !self.settings.is_secured() && !self.view.has_had_metadata() {
             reason += "; if Kafka needs TLS or a login, put its settings under [kafka] in a configuration file \
                 that you can read";
         }

@@ -152,6 +152,15 @@ fn a_listener_that_closes_plain_connections_gets_a_hint_about_tls() {
 }
 
 #[test]
+fn an_outage_after_a_connection_gets_no_hint_about_tls() {
+    let (_broker, log) = connected();
+    let last_error = LastError::default();
+    last_error.note(RDKafkaErrorCode::AllBrokersDown, "1/1 brokers are down");
+    let error = log.cluster.unreachable(&last_error).to_string();
+    assert!(error.ends_with("1/1 brokers are down"), "{error}");
+}
+
+#[test]
 fn secrets_do_not_show() {
     let mut settings = KafkaSettings::new("b:1", "t");
     for key in ["sasl.password", "ssl.key.password", "ssl.key.pem", "sasl.oauthbearer.client.secret"] {

@@ -184,6 +184,10 @@ impl View {
         self.topology().partial_outage(Instant::now())
     }
 
+    pub fn has_had_metadata(&self) -> bool {
+        !self.topology().listed().is_empty()
+    }
+
     /// Whether the configured addresses failed at the start, and a saved one replied.
     pub fn has_used_saved_brokers(&self) -> bool {
         self.has_used_saved_brokers.load(Ordering::Relaxed)
