@@ -174,6 +174,9 @@ autofs_map_mounts() {
 
 open_a_file() {
     mkfifo /run/content
+    # The mount keeps quota reserved for a truncated file, so the write will not wait for the server.
+    echo 'content that the writer replaces' >/mnt/files/unsent
+    sync /mnt/files/unsent
     systemd-run --unit writer sh -c 'exec >/mnt/files/unsent; sync /mnt/files/unsent; touch /run/opened; exec cat /run/content'
     eventually test -e /run/opened
 }
@@ -213,6 +216,9 @@ outbox_recipe_delivers_and_announces_a_file() {
 }
 
 user_unit_syncs_a_folder() {
+    # The image masks the user manager, to speed up the other steps.
+    systemctl unmask user@.service
+    systemctl start user@0.service
     kfs login alice@kafka1:9092 --password-file - <<<'a password'
     { manual sync.md 'Sync a folder' sh | grep -e --init && manual sync.md 'Start it at login' sh; } >steps
     bash -eux steps
