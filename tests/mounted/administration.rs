@@ -70,10 +70,13 @@ fn a_server_survives_sighup_and_its_files_can_be_checked_and_compacted() {
 
     let offline =
         |command: &str| cluster.shell(r#"kfs-server "$1" --data "$2""#).arg(command).arg(&data).finish().unwrap();
+    // The layout decides the number of databases in `state`, and the packs have one more.
+    let files = fs::read_dir(data.join("state")).unwrap().map(|entry| entry.unwrap().path());
+    let databases = 1 + files.filter(|file| file.extension() == Some("hashes".as_ref())).count() as u64;
     let compacted = offline("compact").text();
     let sizes = Vec::from_iter(compacted.split_whitespace().filter_map(|word| word.parse::<u64>().ok()));
     // redb truncates free pages at the end of its file by itself, so the size before varies.
-    assert!(sizes[1] <= sizes[0] && sizes[1] < 300_000, "{compacted}");
+    assert!(sizes[1] <= sizes[0] && sizes[1] < databases * 150_000, "{compacted}");
     fs::write(data.join("packs/000000000777.pack"), "stray").unwrap();
     let report = offline("check").text();
     assert!(report.contains("LEFTOVER") && report.contains("777.pack") && report.contains("sound"), "{report}");
