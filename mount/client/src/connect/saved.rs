@@ -154,13 +154,7 @@ impl SavedLogin {
         };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
-        let config = if names_config(options) {
-            config.files.last().cloned()
-        } else {
-            known
-                .pop()
-                .and_then(|login| login.config.clone().filter(|file| file.exists() || !damage::is_altered(&login)))
-        };
+        let config = if names_config(options) { config.files.last().cloned() } else { earlier_file(known, Some(user)) };
         Ok(SavedLogin {
             user: user.to_owned(),
             brokers,
@@ -176,10 +170,10 @@ impl SavedLogin {
 
     /// Adds the file that an earlier login at this address named, since it may have Kafka's TLS and SASL settings.
     pub fn with_earlier_file(options: &Options, config: Config) -> anyhow::Result<Config> {
-        let is_same = |login: &SavedLogin| login.prefix == config.prefix && login.is_for_user(&config);
-        let earlier = SavedLogin::of_cluster(options, &config).into_iter().rfind(is_same);
-        let earlier = earlier.filter(|login| !damage::is_altered(login));
-        match earlier.and_then(|login| login.config).filter(|file| !names_config(options) && file.exists()) {
+        let mut known = SavedLogin::of_cluster(options, &config);
+        // Damage may have changed a login's address, and the file's Kafka password must not go to unknown brokers.
+        known.retain(|login| login.prefix == config.prefix && !damage::is_altered(login));
+        match earlier_file(known, config.user.as_deref()).filter(|file| !names_config(options) && file.exists()) {
             Some(file) => {
                 let (brokers, prefix, user) = (config.brokers, Some(config.prefix), config.user);
                 Ok(Config::load(&Options { config: Some(file), brokers, prefix, user, ..options.clone() })?)
@@ -390,6 +384,12 @@ pub(super) fn broker_cache(credential: &Path) -> Option<PathBuf> {
     // A background mount changes its directory.
     let credential = std::path::absolute(credential).ok()?;
     credential.with_file_name(DESCRIPTION).is_file().then(|| credential.with_file_name(BROKER_CACHE))
+}
+
+/// The configuration file of the user's latest login, or else of the latest one. `logins` has the oldest first.
+fn earlier_file(logins: Vec<SavedLogin>, user: Option<&str>) -> Option<PathBuf> {
+    let login = logins.into_iter().max_by_key(|login| Some(login.user.as_str()) == user)?;
+    login.config.clone().filter(|file| file.exists() || !damage::is_altered(&login))
 }
 
 fn has_secret(config: &Config) -> bool {

@@ -57,6 +57,23 @@ fn a_second_login_gets_the_file_of_the_first_only_at_its_address() {
 }
 
 #[test]
+fn a_login_saves_the_file_that_it_connected_with() {
+    let machine = Machine::new();
+    machine.log_in("alice", 1);
+    let (alices_file, bobs_file) = (machine.0.path().join("config.toml"), machine.0.path().join("bob.toml"));
+    fs::write(&bobs_file, "").unwrap();
+    let options = Options { config: Some(bobs_file.clone()), ..machine.options(Some("bob"), Some(BROKERS)) };
+    SavedLogin::prepare(&options, &Config::load(&options).unwrap(), "bob", false).unwrap().save().unwrap();
+
+    for (user, file) in [("alice", &alices_file), ("bob", &bobs_file), ("carol", &bobs_file)] {
+        let options = Options { config: None, ..machine.options(Some(user), Some(BROKERS)) };
+        let config = SavedLogin::with_earlier_file(&options, Config::load(&options).unwrap()).unwrap();
+        assert_eq!(config.files.last(), Some(file), "{user}");
+        assert_eq!(SavedLogin::prepare(&options, &config, user, false).unwrap().config.as_ref(), Some(file), "{user}");
+    }
+}
+
+#[test]
 fn seeded_damage_to_a_login_never_selects_another_one() {
     let machine = Machine::new();
     let (bob, alice) = (machine.log_in("bob", 1), machine.log_in("alice", 2));
