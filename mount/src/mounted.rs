@@ -444,6 +444,7 @@ impl Control {
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,
             "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
             "failed_calls": self.volumes.failed_calls(), "losses": self.losses.all(),
+            "pending_bytes": Control::pending(&self.volumes).bytes,
             "memory_cache": self.volumes.root().memory_cache_status(),
             "speed": Speed::of(self.volumes.root().client()), "bwlimit": self.volumes.home().bwlimit(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })

@@ -146,6 +146,7 @@ fn flush_and_sync_wait_for_a_share() {
         write() { echo >&3; until test "$(stat -c %s team/file)" = $1; do sleep 0.01; done; }
         write 1; sync .
         write 2; kfs flush team; says '"dirty_bytes":0' kfs status --json .
+        says '"pending_bytes":0' kfs status --json .
         test "$(kfs get /team/file - | wc -c)" = 2
         trap 'kill -CONT $server' EXIT; kill -STOP $server
         echo >&3; sleep 0.5; fails 'timed out' kfs flush . --timeout 1s

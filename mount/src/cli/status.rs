@@ -139,6 +139,9 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     let number = |value: &Value| value.as_u64().unwrap_or(0);
     let shares = || status["shares"].as_array().into_iter().flatten();
     let total = |key: &str| number(&client[key]) + shares().map(|share| number(&share["client"][key])).sum::<u64>();
+    // Mounts of 0.1.3 and earlier lack the key. Their written content counts as dirty during its upload too.
+    let pending_bytes = status["pending_bytes"].as_u64();
+    let pending_bytes = pending_bytes.unwrap_or_else(|| number(&status["dirty_bytes"]).max(total("upload_bytes")));
     let seconds = |value: &Value| number(value) as f64 / 1000.0;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
     for pid in replaced {
@@ -157,8 +160,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
             Value::Null => String::new(),
             age => format!(" (the oldest for {:.1} s)", seconds(age)),
         },
-        // Written content counts as dirty during its upload too.
-        indicatif::BinaryBytes(number(&status["dirty_bytes"]).max(total("upload_bytes"))),
+        indicatif::BinaryBytes(pending_bytes),
     ));
     for unsent in status["unsent"].as_array().into_iter().flatten() {
         lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
@@ -204,8 +206,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     }
     for share in shares() {
         let [path, access] = ["path", "access"].map(|key| kfs_sys::text::shown(share[key].as_str().unwrap_or("?")));
-        let is_online = share["client"]["offline_ms"].is_null() && status["login_refused"] != true;
-        let state = if is_online { "online" } else { "OFFLINE" };
+        let state = if is_share_online(&status, share) { "online" } else { "OFFLINE" };
         lines.push(format!(
             "  share {path} ({access}): {state}, {} pending requests",
             number(&share["client"]["unanswered"])
@@ -246,6 +247,14 @@ fn connection_line(status: &Value) -> String {
     format!("  OFFLINE for {:.0} s: {effect}", offline.unwrap_or(heard))
 }
 
+/// An idle share notices an outage later than the mount, so it must have heard from the server since that began.
+fn is_share_online(status: &Value, share: &Value) -> bool {
+    let heard_ms = share["client"]["last_heard_ms"].as_u64().unwrap_or(0);
+    share["client"]["offline_ms"].is_null()
+        && status["login_refused"] != true
+        && status["client"]["offline_ms"].as_u64().is_none_or(|offline_ms| heard_ms < offline_ms)
+}
+
 fn conflict_lines(conflicts: &Value) -> Vec<String> {
     let Conflicts { listed, unlisted } = Conflicts::deserialize(conflicts).unwrap_or_default();
     let count = listed.len() + unlisted;
@@ -261,4 +270,21 @@ fn conflict_lines(conflicts: &Value) -> Vec<String> {
             .map(|ListedConflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: time, nanos: 0 }))),
     );
     lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_that_was_silent_during_the_mounts_outage_is_offline() {
+        let is_online = |mount_offline_ms: Option<u64>, share_heard_ms: u64| {
+            let share = json!({ "client": { "offline_ms": null, "last_heard_ms": share_heard_ms } });
+            is_share_online(&json!({ "client": { "offline_ms": mount_offline_ms } }), &share)
+        };
+        assert!(is_online(None, 9000));
+        assert!(!is_online(Some(5000), 9000));
+        // Only the home's partition has failed.
+        assert!(is_online(Some(5000), 100));
+    }
 }
