@@ -40,9 +40,9 @@ pub enum CallError {
     /// The server refused the request. A refusal can grant leases, for example to cache that a name is absent.
     #[error("{refusal}")]
     Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Lease, Grant)> },
-    #[error("no reply within {} s; the operation may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
+    #[error("no reply within {} s; if this was a change, it may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
     TimedOut { waited: Duration },
-    #[error("interrupted; the operation may still take effect")]
+    #[error("interrupted; if this was a change, it may still take effect")]
     Interrupted,
     /// The server no longer accepts the client's credential.
     #[error(

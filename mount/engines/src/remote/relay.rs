@@ -26,7 +26,7 @@ const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
 const TIMED_OUT: &str =
-    "timed out waiting for the mount or sync; the operation may still take effect; see `kfs status`";
+    "timed out waiting for the mount or sync; if this was a change, it may still take effect; see `kfs status`";
 const ENDED: &str = "the mount or sync ended before this command finished; start it, then run the command again";
 
 /// A call, and the share that it is for.
