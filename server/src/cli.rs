@@ -296,6 +296,9 @@ struct Password {
     password_file: Option<PathBuf>,
 }
 
+/// Follows a suggested command, where the current one has not read the configuration.
+const BROKERS_HINT: &str = "add --brokers HOST:PORT, unless the configuration file or KFS_BROKERS names them";
+
 /// Where the cluster is, for every command but `init`.
 #[derive(Args)]
 struct Cluster {
@@ -390,7 +393,7 @@ fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>
         "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
         recovery.display()
     )?;
-    outln!("next: kfs-server run --brokers HOST:PORT --data {}", data.display())?;
+    outln!("next: kfs-server run --data {}\n{BROKERS_HINT}", backup::shell_word(data))?;
     Ok(())
 }
 

@@ -195,7 +195,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<()> {
     );
     outln!("restored {size} as of {time} to {data:?}")?;
     outln!("next: stop the old servers and mounts; then, on empty topics or with a new --prefix:")?;
-    Ok(outln!("  kfs-server run --brokers HOST:PORT --data {}", shell_word(data))?)
+    Ok(outln!("  kfs-server run --data {}\n{}", shell_word(data), super::BROKERS_HINT)?)
 }
 
 /// Starts the epoch that a restored server needs. Topics that a server has used need the operator's decision.

@@ -1,6 +1,7 @@
 //! The commands that manage servers: `init --join`, `bootstrap`, `status`, `deregister` and `epoch`.
 
-use super::{Cluster, Setting, connected, connected_by, start, topic_guard};
+use super::backup::shell_word;
+use super::{BROKERS_HINT, Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::s3::Location;
@@ -19,7 +20,7 @@ use std::time::Duration;
 pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&Location>) -> anyhow::Result<()> {
     let identity = data::join_with_objects(data, from, key_file, objects)?;
     outln!("initialised {} as the server {} of {}", data.display(), identity.server, identity.cluster_key.id())?;
-    outln!("next: kfs-server bootstrap --brokers HOST:PORT --data {}, and then kfs-server run", data.display())?;
+    outln!("next: kfs-server bootstrap --data {}, and then kfs-server run\n{BROKERS_HINT}", shell_word(data))?;
     Ok(())
 }
 
@@ -48,7 +49,7 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?;
     outln!(
         "next: kfs-server run --data {}; then run `kfs-server bootstrap` on every other server",
-        setting.data.display()
+        shell_word(&setting.data)
     )?;
     Ok(())
 }
@@ -117,6 +118,6 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
              fix the cause and run `kfs-server bootstrap` again, or run this server without them"
         );
     }
-    outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, setting.data.display())?;
+    outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, shell_word(&setting.data))?;
     Ok(())
 }
