@@ -185,7 +185,7 @@ impl View {
     }
 
     pub fn has_had_metadata(&self) -> bool {
-        !self.topology().listed().is_empty()
+        self.topology().has_brokers()
     }
 
     /// Whether the configured addresses failed at the start, and a saved one replied.

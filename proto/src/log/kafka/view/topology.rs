@@ -102,6 +102,10 @@ impl Topology {
         self.listed.values().cloned().collect()
     }
 
+    pub fn has_brokers(&self) -> bool {
+        !self.listed.is_empty()
+    }
+
     /// The configured and the listed addresses. Silent and former brokers come last.
     pub fn addresses(&self) -> Vec<String> {
         let learnt = self.listed.values().filter(|address| !self.configured.contains(address));
