@@ -34,6 +34,10 @@ need_build_tools() {
     need_packages gcc g++ libc6-dev make perl pkg-config libssl-dev zlib1g-dev fuse3
 }
 
+# Runs a build. rustc allocates with jemalloc, and needs about 5% less CPU on huge pages. The variable is not exported,
+# because kfs would read it too.
+with_huge_pages() { MALLOC_CONF=thp:always,metadata_thp:always "$@"; }
+
 # Saves compiling jemalloc and zstd, where the system has them.
 use_system_libraries() {
     need_packages libjemalloc-dev libzstd-dev
