@@ -17,25 +17,30 @@ use std::ops::Range;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
 
-/// Whether standard input and output were closed at the start. Rust's runtime opens `/dev/null` in their place, which
-/// would pass for an empty source or a written target.
-static WAS_CLOSED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
+/// The descriptors that were open at the start. Later ones would pass for a source or a target: Rust's runtime opens
+/// `/dev/null` in place of a closed standard stream, and librdkafka's pipes lack FD_CLOEXEC.
+static INHERITED: OnceLock<Vec<RawFd>> = OnceLock::new();
 
 #[used]
 #[unsafe(link_section = ".init_array")]
 static BEFORE_RUNTIME: extern "C" fn() = {
-    extern "C" fn probe() {
-        (0..).zip(&WAS_CLOSED).for_each(|(fd, was_closed)| was_closed.store(!is_inherited(fd), Ordering::Relaxed));
+    extern "C" fn record() {
+        INHERITED.get_or_init(open_descriptors);
     }
-    probe
+    record
 };
 
-/// Unlike an inherited descriptor, each of kfs's own has FD_CLOEXEC.
-fn is_inherited(fd: RawFd) -> bool {
+fn open_descriptors() -> Vec<RawFd> {
+    let entries = fs::read_dir("/proc/self/fd").into_iter().flatten();
+    let listed = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    // The standard streams work without /proc.
+    let mut descriptors = Vec::from_iter(listed.chain(0..=libc::STDERR_FILENO));
+    // This also drops the listing's own descriptor.
     // SAFETY: this command takes no pointer, and fails for a closed descriptor.
-    unsafe { libc::fcntl(fd, libc::F_GETFD) == 0 }
+    descriptors.retain(|fd| unsafe { libc::fcntl(*fd, libc::F_GETFD) } == 0);
+    descriptors
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +80,7 @@ impl Stream {
             let appends = writes && self == Stream::Foreign;
             return File::options().read(!writes).write(writes).append(appends).custom_flags(libc::O_NOCTTY).open(path);
         };
-        if !is_inherited(fd) || WAS_CLOSED.get(fd as usize).is_some_and(|it| it.load(Ordering::Relaxed)) {
+        if !INHERITED.get().is_some_and(|inherited| inherited.contains(&fd)) {
             return Err(Errno::BADF.into());
         }
         // SAFETY: the descriptor is open, and nothing closes an inherited one.
@@ -149,6 +154,7 @@ mod tests {
         assert_eq!(stream, Stream::Descriptor(own.as_raw_fd()));
         assert!(stream.open(&link, true).is_err());
         rustix::io::fcntl_setfd(&own, rustix::io::FdFlags::empty()).unwrap();
-        assert!(stream.open(&link, true).is_ok());
+        assert!(stream.open(&link, true).is_err());
+        assert!(Stream::Descriptor(libc::STDERR_FILENO).open(&link, true).is_ok());
     }
 }
