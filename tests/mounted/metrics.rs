@@ -132,7 +132,8 @@ fn metrics_follow_the_work_and_contain_no_file_names() {
         let mut file = fs::File::create(site.mount.join("unsent")).unwrap();
         file.write_all(b"first").and_then(|()| file.sync_all()).unwrap();
         site.cluster.server().signal(libc::SIGSTOP);
-        file.write_all(&[1; 1000]).unwrap();
+        // The kernel splits a write at a page of the buffer that is not resident, as a constant's may be.
+        file.write_all(&[1].repeat(1000)).unwrap();
         mount.wait_for("kfs_client_unsent_bytes", |bytes| bytes >= 1000.0);
         site.cluster.server().signal(libc::SIGCONT);
         file.sync_all().unwrap();
