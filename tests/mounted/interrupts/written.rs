@@ -110,11 +110,6 @@ impl Writer {
         assert_eq!((libc::WIFEXITED(status), libc::WEXITSTATUS(status)), (true, code), "{}", self.name);
     }
 
-    /// Accesses the file from another mount. Under a delegation, the writer would not wait for the server's reply.
-    fn recall_delegation_via(&self, mount: &Mount) {
-        std::fs::metadata(mount.join(&self.name)).unwrap();
-    }
-
     /// Waits until `mount` reads all the written data.
     fn wait_until_visible_on(&self, mount: &Mount) {
         let path = mount.join(&self.name);
@@ -122,6 +117,12 @@ impl Writer {
         let arrived = || std::fs::read(&path).ok().filter(|content| content == expected);
         run::wait_for(&format!("all that was written to {}", self.name), VISIBILITY_TIMEOUT, arrived).unwrap();
     }
+}
+
+/// Recalls the root's delegation, under which `close` would not wait for the server. That takes a change: a read during
+/// a burst of creates only makes the holder flush.
+fn recall_delegation_via(other: &Mount) {
+    std::fs::create_dir(other.join("recall")).unwrap();
 }
 
 /// Signals blocked writers during an outage, which `set_outage` starts and ends. Writers with a signal handler write
@@ -148,9 +149,7 @@ fn check_signals_during_outage(
     };
     let with_handler =
         [start(FSYNC, 0), start(FSYNC, libc::SA_RESTART), start(CLOSE, 0), start(CLOSE, libc::SA_RESTART)];
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&with_handler) {
-        writer.recall_delegation_via(&other);
-    }
+    recall_delegation_via(&other);
 
     set_outage(cluster, true);
     gate.open(killed.len() + with_handler.len());
@@ -245,9 +244,7 @@ fn timer_and_child_signals_interrupt_no_fsync_or_close() {
             }
         }
     }
-    for writer in &writers {
-        writer.recall_delegation_via(&other);
-    }
+    recall_delegation_via(&other);
     cluster.server().signal(libc::SIGSTOP);
     gate.open(writers.len());
     for writer in &writers {
