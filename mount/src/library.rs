@@ -4,6 +4,7 @@ mod connection;
 mod error;
 mod exit;
 mod file;
+mod fsspec;
 mod metadata;
 mod reader;
 mod view;
@@ -17,6 +18,7 @@ pub use metadata::{DirEntry, Metadata, Version};
 pub use reader::Reader;
 pub use view::View;
 pub use watcher::{Event, Watcher};
+pub(crate) use writer::Intent;
 pub use writer::Writer;
 
 use connection::Connection;
@@ -132,11 +134,7 @@ impl Kfs {
 
     /// Creates a directory and its missing parents. It may exist already.
     pub fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        let path = new_path(path.as_ref())?;
-        self.connection.run(path, async |home| {
-            let tree = home.enter(path).await?;
-            self.connection.namespace(&tree).durably(tree.mkdir(path, true, 0o777 & !umask())).await
-        })
+        self.create_dir_with(path.as_ref(), 0o777)
     }
 
     /// Copies a file, and creates or replaces `to` atomically. The content stays on the server, unless the copy enters or

@@ -1,21 +1,23 @@
 """Runs the calls on many files concurrently, so that their round trips overlap."""
 
+import posixpath
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from fsspec.callbacks import Callback
 
+from ._child import can_wait_for_threads
+from ._errors import is_connection_failure
+
 _T = TypeVar("_T")
 _MAX_THREADS = 32
+#: A source and its target.
+Pair = tuple[str, str]
 
 
 def run_all(work: Callable[[_T], object], items: Sequence[_T], stop: threading.Event | None = None) -> None:
     """Raises the first error. It or Ctrl-C sets `stop`, after which no item starts."""
-    if len(items) == 1:
-        work(items[0])
-        return
     stopped, waiting = stop or threading.Event(), iter(items)
     errors: list[BaseException] = []
 
@@ -29,31 +31,91 @@ def run_all(work: Callable[[_T], object], items: Sequence[_T], stop: threading.E
             errors.append(error)
             stopped.set()
 
-    pool = ThreadPoolExecutor(_MAX_THREADS, "kfs")
     try:
-        for _ in items[:_MAX_THREADS]:
-            pool.submit(drain)
-        pool.shutdown()
-    finally:
+        threads = _start_threads(drain, min(len(items), _MAX_THREADS))
+        if not threads:
+            drain()
+        for thread in threads:
+            thread.join()
+    except BaseException:
         stopped.set()
+        raise
     if errors:
         raise errors[0]
 
 
-def transfer_all(
-    transfer: Callable[..., None], pairs: list[tuple[str, str]], callback: Callback, **options: Any
-) -> None:
-    """Calls `get_file` or `put_file` for each pair. After a failure or Ctrl-C, running ones end at their next block."""
-    stop, lock = threading.Event(), threading.Lock()
+class Failures:
+    """Continues past the errors of single paths, and raises them all at the end of its block."""
 
-    def run(pair: tuple[str, str]) -> None:
-        with callback.branched(*pair) as progress:
-            transfer(*pair, callback=_Stoppable(progress, stop), **options)
+    def __init__(self) -> None:
+        self._errors: list[OSError] = []
+        self.stop = threading.Event()
+
+    def run_all(self, work: Callable[[_T], object], items: Sequence[_T]) -> None:
+        def attempt(item: _T) -> None:
+            try:
+                work(item)
+            except OSError as error:
+                if is_connection_failure(error):
+                    raise
+                self._errors.append(error)
+
+        run_all(attempt, items, self.stop)
+
+    def __enter__(self) -> "Failures":
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
+        if kind is not None or not self._errors:
+            return
+        first = self._errors[0]
+        if len(self._errors) == 1:
+            raise first
+        lines = [f"{len(self._errors)} paths failed, and the others are done:", *sorted(map(str, self._errors))]
+        raise type(first)(first.errno, "\n".join(lines)) from first
+
+
+def transfer_all(
+    pairs: list[Pair],
+    directories: list[Pair],
+    make_directory: Callable[[str, str], object],
+    transfer: Callable[[str, str, Callback], object],
+    callback: Callback,
+) -> None:
+    """Creates the directories from the top, so that each has its mode before its content, and then copies the rest.
+
+    After an outage or Ctrl-C, running transfers end at their next block.
+    """
+    lock = threading.Lock()
+    missing = {source for source, _ in directories}
+    listed = missing.intersection(source for source, _ in pairs)
+    files = [pair for pair in pairs if pair[0] not in listed]
+
+    def count() -> None:
         with lock:
             callback.relative_update(1)
 
+    def create(pair: Pair) -> None:
+        if pair[0] == "/" or posixpath.dirname(pair[0]) not in missing:
+            make_directory(*pair)
+            missing.discard(pair[0])
+        if pair[0] in listed:
+            count()
+
+    def copy(pair: Pair) -> None:
+        if posixpath.dirname(pair[0]) not in missing:
+            with callback.branched(*pair) as progress:
+                transfer(*pair, _Stoppable(progress, failures.stop))
+        count()
+
     callback.set_size(len(pairs))
-    run_all(run, pairs, stop)
+    levels: dict[int, list[Pair]] = {}
+    for pair in directories:
+        levels.setdefault(pair[0].rstrip("/").count("/"), []).append(pair)
+    with Failures() as failures:
+        for depth in sorted(levels):
+            failures.run_all(create, levels[depth])
+        failures.run_all(copy, files)
 
 
 class _Stoppable(Callback):
@@ -68,3 +130,16 @@ class _Stoppable(Callback):
         if self._stop.is_set():
             raise InterruptedError("the transfer was cancelled")
         self._progress.relative_update(inc)
+
+
+def _start_threads(work: Callable[[], None], count: int) -> list[threading.Thread]:
+    """Starts as many as possible. Executors refuse all work once the main thread has ended."""
+    threads = []
+    for _ in range(count if count > 1 and can_wait_for_threads() else 0):
+        thread = threading.Thread(target=work, name="kfs")
+        try:
+            thread.start()
+        except RuntimeError:
+            break
+        threads.append(thread)
+    return threads

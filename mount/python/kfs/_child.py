@@ -13,6 +13,7 @@ import shutil
 import socket
 import struct
 import subprocess
+import sys
 import threading
 import weakref
 from collections import deque
@@ -23,7 +24,7 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/src/cli/python.rs.
-PROTOCOL = 1
+PROTOCOL = 2
 _LENGTHS = struct.Struct("<II")
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30
@@ -67,6 +68,11 @@ class Channel:
         """Sends a request that has no parts, and returns its result."""
         self.send(op, payload, **arguments)
         return self.check(self.receive()[0])["done"]
+
+    def call_with_file(self, op: str, descriptor: int, **arguments: object) -> None:
+        self.send(op, b"", **arguments)
+        socket.send_fds(self._socket, [b"\0"], [descriptor])
+        self.check(self.receive()[0])
 
     def parts(self, op: str, **arguments: object) -> Iterator[tuple[Any, bytearray]]:
         """Sends a request, and yields each part of the reply with its payload."""
@@ -120,6 +126,11 @@ class Channel:
 def call(login: Login, op: str, **arguments: object) -> Any:
     with contextlib.closing(Channel(login)) as channel:
         return channel.call(op, b"", **arguments)
+
+
+def can_wait_for_threads() -> bool:
+    """False while Python tears down, and in a signal handler that has interrupted the holder of the lock."""
+    return not sys.is_finalizing() and not _lock._is_owned()  # type: ignore[attr-defined]
 
 
 def disconnect(login: Login) -> None:
@@ -231,8 +242,8 @@ def _after_fork() -> None:
     _lock.release()
 
 
-# Held across a fork, so that `_sockets` has every socket.
-_lock = threading.Lock()
+# Held across a fork, so that `_sockets` has every socket. A signal handler or a finalizer can enter it again.
+_lock = threading.RLock()
 _sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
 _children: "weakref.WeakValueDictionary[Login, _Child]" = weakref.WeakValueDictionary()
 # Keeps the children without an open channel alive.

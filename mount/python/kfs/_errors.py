@@ -40,6 +40,11 @@ _ERRORS: dict[str, tuple[type[OSError], int]] = {
 }
 
 
+def is_connection_failure(error: OSError) -> bool:
+    """Whether calls on other paths would fail too."""
+    return isinstance(error, TimeoutError | ConnectionError | LoginError)
+
+
 def error_of(kind: str, message: str) -> OSError:
     error, number = _ERRORS.get(kind, (OSError, errno.EIO))
     return error(number, message)

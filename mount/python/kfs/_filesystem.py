@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import io
-import itertools
 import os
 import posixpath
 import time
@@ -11,7 +10,6 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
-from pathlib import PurePosixPath
 from typing import Any, BinaryIO
 
 from fsspec import AbstractFileSystem
@@ -19,22 +17,26 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.compression import compr
 from fsspec.core import get_compression
 from fsspec.implementations.local import LocalFileSystem
-from fsspec.utils import isfilelike, stringify_path
+from fsspec.utils import isfilelike
 
 from . import _child
-from ._bulk import run_all, transfer_all
-from ._errors import ExpiredError, error_of
+from ._bulk import Pair, run_all, transfer_all
+from ._errors import ExpiredError
 from ._finished import FinishedFiles
-from ._local import replacing
-from ._reader import Reader
-from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path
-from ._sources import Listing, Pair, expand, pair
+from ._local import copy_mode, replacing
+from ._reader import Reader, read_ranges
+from ._records import At, Info, Version, decode_time, decode_version, encode_path, normalize_path
+from ._removal import Removal
+from ._sources import Listing, directories, expand, outermost, pair, unfollowable
+from ._tree import MISSING, Tree, links_as_files, may_be_link
 from ._writer import Writer
 
 Path = str | os.PathLike[str]
 When = str | datetime
-_MISSING = (FileNotFoundError, NotADirectoryError)
+_Transfer = Callable[[str, str, Callback], None]
 _BLOCK_BYTES = 4 << 20
+#: The owner must be able to fill the copy of a directory.
+_OWNER_BITS = 0o700
 
 
 class KfsFileSystem(AbstractFileSystem):
@@ -81,10 +83,7 @@ class KfsFileSystem(AbstractFileSystem):
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        if isinstance(path, list):
-            return [cls._strip_protocol(item) for item in path]
-        names = stringify_path(path).removeprefix("kfs://").split("/")
-        return "/" + "/".join(name for name in names if name not in ("", "."))
+        return normalize_path(path)
 
     def disconnect(self) -> None:
         """Ends the child process, and with it all files that are open under this login. A call starts another."""
@@ -117,12 +116,14 @@ class KfsFileSystem(AbstractFileSystem):
     # Names and attributes
 
     def info(self, path: Path, at: When | None = None, **kwargs: Any) -> Info:
-        return decode_info(self._call("info", path, at=_pin(at) or self._at))
+        return self._tree(at).info(normalize_path(path))
 
     def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> Any:
         try:
-            entries = self._walk(path, 1, kwargs.get("at"))
-        except NotADirectoryError:
+            entries = self._tree(kwargs.get("at")).walk(normalize_path(path), 1)
+        except OSError as error:
+            if not may_be_link(error):
+                raise
             entries = [self.info(path, **kwargs)]
         return entries if detail else [entry["name"] for entry in entries]
 
@@ -131,16 +132,14 @@ class KfsFileSystem(AbstractFileSystem):
     ) -> Any:
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
-        try:
-            entries = self._walk(path, maxdepth, kwargs.get("at"))
-            top = self._lookup(path, **kwargs) if withdirs else None
-        except NotADirectoryError:
-            entries, top = [], self._lookup(path, **kwargs)
-        except FileNotFoundError:
-            entries, top = [], None
-        entries = sorted([*entries, top] if top else entries, key=lambda entry: entry["name"])
-        found = {entry["name"]: entry for entry in entries if withdirs or entry["type"] != "directory"}
+        found = links_as_files(self._tree(kwargs.get("at")).find(normalize_path(path), maxdepth, withdirs))
         return found if detail else list(found)
+
+    def glob(self, path: Path, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        listing = Listing(self._tree(kwargs.get("at")))
+        found = listing.glob(os.fspath(path), maxdepth, detail=True)
+        found = {name: info for name, info in found.items() if kwargs.get("withdirs", True) or not listing.isdir(name)}
+        return links_as_files(found) if kwargs.get("detail") else list(found)
 
     def walk(
         self, path: Path, maxdepth: int | None = None, topdown: bool = True, on_error: Any = "omit", **kwargs: Any
@@ -150,13 +149,13 @@ class KfsFileSystem(AbstractFileSystem):
         yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
 
     def exists(self, path: Path, **kwargs: Any) -> bool:
-        return self._lookup(path, **kwargs) is not None
+        return self._tree(kwargs.get("at")).lookup(normalize_path(path)) is not None
 
     def isdir(self, path: Path) -> bool:
-        return (info := self._lookup(path)) is not None and info["type"] == "directory"
+        return self._tree().isdir(normalize_path(path))
 
     def isfile(self, path: Path) -> bool:
-        return (info := self._lookup(path)) is not None and info["type"] == "file"
+        return (info := self._tree().lookup(normalize_path(path))) is not None and info["type"] == "file"
 
     def du(self, path: Path, total: bool = True, maxdepth: int | None = None, withdirs: bool = False) -> Any:
         sizes = {name: info["size"] for name, info in self.find(path, maxdepth, withdirs, detail=True).items()}
@@ -198,13 +197,17 @@ class KfsFileSystem(AbstractFileSystem):
         self, path: str, mode: str = "rb", autocommit: bool = True, at: When | None = None, **kwargs: Any
     ) -> Reader | Writer:
         if mode == "rb":
-            return Reader(self._login, path, _pin(at) or self._at)
+            tree = self._tree(at)
+            reader = tree.following(path, lambda real: Reader(self._login, real, tree.at))
+            reader.path = path
+            return reader
         if mode not in ("wb", "xb"):
             raise io.UnsupportedOperation(f"{path}: cannot open with mode {mode!r}; kfs writes whole files, so use w")
         self._ensure_current(at)
         channel = _child.Channel(self._login)
         try:
-            self._with_parents(path, lambda: channel.call("create", path=encode_path(path), exclusive=mode == "xb"))
+            options = {"intent": "create" if mode == "xb" else "replace", "mode": kwargs.get("_new_mode", 0o666)}
+            self._with_parents(path, partial(channel.call, "create", b"", path=encode_path(path), **options))
         except BaseException:
             channel.close()
             raise
@@ -216,11 +219,11 @@ class KfsFileSystem(AbstractFileSystem):
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **kwargs: Any) -> Any:
         tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
-        start, end, listing = kwargs.get("start"), kwargs.get("end"), Listing(tree)
+        start, end, listing = kwargs.get("start"), kwargs.get("end"), Listing(tree._tree())
         paths = expand(listing, path, recursive, kwargs.get("maxdepth"))
         if not isinstance(path, list) and paths == [self._strip_protocol(path)]:
             return tree.cat_file(path, start, end)
-        paths = [name for name in paths if name not in listing.listed or not listing.isdir(name)]
+        paths = [name for name in paths if not listing.is_listed_as(name, "directory")]
         results = zip(paths, tree.cat_ranges([*paths], start, end, on_error=on_error), strict=True)
         return {name: result for name, result in results if on_error == "return" or isinstance(result, bytes)}
 
@@ -232,19 +235,10 @@ class KfsFileSystem(AbstractFileSystem):
             raise TypeError("paths must be a list")
         starts, ends = (each if isinstance(each, Iterable) else [each] * len(paths) for each in (starts, ends))
         ranges = [
-            (encode_path(self._strip_protocol(path)), int(start or 0), None if end is None else int(end))
+            (normalize_path(path), int(start or 0), None if end is None else int(end))
             for path, start, end in zip(paths, starts, ends, strict=True)
         ]
-        contents, errors = [io.BytesIO() for _ in ranges], {}
-        with contextlib.closing(_child.Channel(self._login)) as channel:
-            at = _pin(kwargs.get("at")) or self._at
-            for (index, error), piece in channel.parts("read_ranges", ranges=ranges, at=at):
-                contents[index].write(piece)
-                if error is not None:
-                    errors[index] = error_of(*error)
-                    if on_error == "raise":
-                        raise errors[index]
-        return [errors.get(index) or content.getvalue() for index, content in enumerate(contents)]
+        return read_ranges(self._tree(kwargs.get("at")), ranges, raises=on_error == "raise")
 
     def get_file(
         self, rpath: Path, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, outfile: Any = None, **kwargs: Any
@@ -255,9 +249,11 @@ class KfsFileSystem(AbstractFileSystem):
         except IsADirectoryError:
             if outfile is not None:
                 raise
-            os.makedirs(lpath, exist_ok=True)
+            _download_directory(self._tree(kwargs.get("at")), normalize_path(rpath), os.fspath(lpath))
             return
-        with source, replacing(os.fspath(lpath)) if outfile is None else contextlib.nullcontext(outfile) as target:
+        mode = source._download.copy_mode
+        output = replacing(self._login, os.fspath(lpath), mode) if outfile is None else contextlib.nullcontext(outfile)
+        with source, output as target:
             callback.set_size(source.size)
             source.read_ahead_to_end()
             _copy(source, target, callback)
@@ -272,9 +268,13 @@ class KfsFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         tree = self if kwargs.get("at") is None else self.at(kwargs.pop("at"))
-        listing = Listing(tree)
-        pairs = pair(listing, _as_text(rpath), LocalFileSystem(), _as_text(lpath), recursive, maxdepth)
-        transfer_all(tree.get_file, _without_special_files(pairs, listing), callback, **kwargs)
+        listing = Listing(tree._tree())
+
+        def download(source: str, target: str, progress: Callback) -> None:
+            tree.get_file(source, target, callback=progress, **kwargs)
+
+        plan = _plan(listing, _as_text(rpath), LocalFileSystem(), _as_text(lpath), recursive, maxdepth)
+        transfer_all(*plan, partial(_download_directory, listing.tree), _refusing_links(listing, download), callback)
 
     # Writing
 
@@ -290,8 +290,9 @@ class KfsFileSystem(AbstractFileSystem):
         self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
     ) -> None:
         if os.path.isdir(lpath):
-            self.makedirs(rpath, exist_ok=True)
+            self._upload_directory(os.fspath(lpath), rpath)
             return
+        kwargs["_new_mode"] = copy_mode(self._login, os.fspath(lpath))
         with open(lpath, "rb") as source, self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as target:
             callback.set_size(os.fstat(source.fileno()).st_size)
             _copy(source, target, callback)
@@ -305,20 +306,37 @@ class KfsFileSystem(AbstractFileSystem):
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        pairs = pair(LocalFileSystem(), _as_text(lpath), self, _as_text(rpath), recursive, maxdepth)
-        transfer_all(self.put_file, pairs, callback, **kwargs)
+        def upload(source: str, target: str, progress: Callback) -> None:
+            if recursive and len(pairs) > 1 and os.path.exists(source) and not os.path.isfile(source):
+                warnings.warn(f"skipped {source}: it is not a file, directory or symlink", stacklevel=1)
+            else:
+                self.put_file(source, target, callback=progress, **kwargs)
+
+        def create(source: str, target: str) -> None:
+            # fsspec lists an unreadable directory and a symlink to a directory as empty.
+            if recursive and not os.access(source, os.R_OK | os.X_OK):
+                raise PermissionError(errno.EACCES, "cannot list the directory", source)
+            if recursive and os.path.islink(source) and source not in parents:
+                warnings.warn(f"skipped the files in {source!r}: it is a symlink; put it separately", stacklevel=1)
+            self._upload_directory(source, target)
+
+        lpath, rpath = _as_text(lpath), _as_text(rpath)
+        pairs = pair(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
+        parents = {os.path.dirname(source) for source, _ in pairs}
+        transfer_all(pairs, directories(pairs, lpath, rpath, os.path.isdir), create, upload, callback)
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         """Copies on the server, unless the copy enters or leaves a share."""
         self._ensure_current(kwargs.get("at"))
-        target = self._strip_protocol(path2)
+        source, target = normalize_path(path1), normalize_path(path2)
+        copy = partial(self._tree().following, source, partial(self._call, "copy", to=encode_path(target)))
         try:
-            self._with_parents(target, partial(self._call, "copy", path1, to=encode_path(target)), source=path1)
+            self._with_parents(target, copy, source)
         except OSError as error:
             # EINVAL is for `/Shared` and the owners in it.
-            if error.errno not in (errno.EISDIR, errno.EINVAL) or not self.isdir(path1):
+            if error.errno not in (errno.EISDIR, errno.EINVAL) or not self.isdir(source):
                 raise
-            self.makedirs(target, exist_ok=True)
+            self._copy_directory(source, target)
 
     def copy(
         self,
@@ -329,17 +347,19 @@ class KfsFileSystem(AbstractFileSystem):
         on_error: str | None = None,
         **kwargs: Any,
     ) -> None:
-        def copy_one(paths: Pair) -> None:
+        def copy_one(source: str, target: str, _: Callback) -> None:
             try:
-                self.cp_file(*paths, **kwargs)
+                self.cp_file(source, target, **kwargs)
             except FileNotFoundError:
                 # As in fsspec, a recursive copy skips sources that have vanished. A missing target is an error.
-                if (on_error or ("ignore" if recursive else "raise")) == "raise" or self.exists(paths[0]):
+                may_skip = on_error != "raise" if on_error else recursive and source in listing.listed
+                if not may_skip or self.exists(source):
                     raise
 
-        listing = Listing(self)
-        pairs = pair(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
-        run_all(copy_one, _without_special_files(pairs, listing))
+        self._ensure_current(kwargs.get("at"))
+        listing = Listing(self._tree())
+        plan = _plan(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
+        transfer_all(*plan, self._copy_directory, _refusing_links(listing, copy_one), DEFAULT_CALLBACK)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
@@ -349,9 +369,10 @@ class KfsFileSystem(AbstractFileSystem):
         if isinstance(path2, list):
             pairs = list(zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True))
         else:
-            sources, target = _outermost(self._match(path1)), self._strip_protocol(path2)
+            sources, target = outermost(self._match(path1)), self._strip_protocol(path2)
             is_many = isinstance(path1, list) or sources != [self._strip_protocol(path1)]
-            is_into = is_many or os.fspath(path2).endswith("/") or (sources != [target] and self.isdir(target))
+            is_into = is_many or os.fspath(path2).endswith("/")
+            is_into = is_into or (sources != [target] and self._unfollowed().isdir(target))
             pairs = [(it, posixpath.join(target, posixpath.basename(it)) if is_into else target) for it in sources]
         if len({target for _, target in pairs}) < len(pairs):
             raise FileExistsError(errno.EEXIST, "several sources would replace each other; move them to other names")
@@ -365,58 +386,56 @@ class KfsFileSystem(AbstractFileSystem):
         self.makedirs(path)
 
     def makedirs(self, path: Path, exist_ok: bool = False) -> None:
+        self._make_directory(normalize_path(path), exist_ok, 0o777)
+
+    def rmdir(self, path: Path) -> None:
+        # The server would remove a file, or the link to a share that has files.
+        if self._unfollowed().walk(normalize_path(path), 1):
+            raise OSError(errno.ENOTEMPTY, f"{path}: the directory is not empty; use rm with recursive=True")
+        self.rm_file(path)
+
+    def rm_file(self, path: Path) -> None:
         self._ensure_current()
-        path = self._strip_protocol(path)
-        existing = self._lookup(path)
+        Removal(self._login).remove_one(normalize_path(path))
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """With `recursive`, a shared folder is emptied and stays shared. The directories above it stay too."""
+        self._ensure_current()
+        if recursive and maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        if recursive:
+            Removal(self._login).remove_trees(self._match(path), maxdepth)
+        else:
+            Removal(self._login).remove_each(self._match(path))
+
+    def _call(self, op: str, path: Path, **arguments: object) -> Any:
+        return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)
+
+    def _tree(self, at: When | None = None) -> Tree:
+        return Tree(self._login, _pin(at) or self._at)
+
+    def _unfollowed(self) -> Tree:
+        return Tree(self._login, self._at, follows_links=False)
+
+    def _match(self, path: Any) -> list[str]:
+        return [] if path == [] else expand(Listing(self._unfollowed()), path)
+
+    def _make_directory(self, path: str, exist_ok: bool, mode: int) -> None:
+        self._ensure_current()
+        existing = self._tree().lookup(path)
         if existing is not None and (not exist_ok or existing["type"] != "directory"):
             raise FileExistsError(errno.EEXIST, f"{path}: already exists")
         if existing is None:
             # A real directory of that name would hide every share that the user gets later.
             if f"{path}/".startswith("/Shared/") and not self.exists("/Shared"):
                 raise FileNotFoundError(errno.ENOENT, f"{path}: no such share; `kfs shares` lists them")
-            self._call("mkdir", path)
+            self._call("mkdir", path, mode=mode)
 
-    def rmdir(self, path: Path) -> None:
-        # The server would remove a file, or the link to a share that has files.
-        if self._walk(path, 1, None):
-            raise OSError(errno.ENOTEMPTY, f"{path}: the directory is not empty; use rm with recursive=True")
-        self.rm_file(path)
+    def _upload_directory(self, source: str, target: Path) -> None:
+        self._make_directory(normalize_path(target), True, copy_mode(self._login, source) | _OWNER_BITS)
 
-    def rm_file(self, path: Path) -> None:
-        self._ensure_current()
-        self._call("remove", path, recursive=False)
-
-    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """Removing the link to a share leaves the share's files, unless `maxdepth` selects them."""
-        self._ensure_current()
-        if recursive and maxdepth is None:
-            run_all(lambda top: self._call("remove", top, recursive=True), _outermost(self._match(path)))
-            return
-        paths = self._match(path)
-        if recursive:
-            paths = [name for top in paths for name in self.find(top, maxdepth, withdirs=True) or [top]]
-        paths = sorted(set(paths), key=lambda name: -name.count("/"))
-        for _, level in itertools.groupby(paths, key=lambda name: name.count("/")):
-            run_all(self.rm_file, list(level))
-
-    def _call(self, op: str, path: Path, **arguments: object) -> Any:
-        return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)
-
-    def _lookup(self, path: Path, **kwargs: Any) -> Info | None:
-        """Unlike fsspec's `exists`, this does not take an outage for a missing file."""
-        try:
-            return self.info(path, **kwargs)
-        except _MISSING:
-            return None
-
-    def _walk(self, path: Path, depth: int | None, at: When | None) -> list[Info]:
-        with contextlib.closing(_child.Channel(self._login)) as channel:
-            top = encode_path(self._strip_protocol(path))
-            parts = channel.parts("walk", path=top, depth=depth, at=_pin(at) or self._at)
-            return [decode_info(fields) for entries, _ in parts for fields in entries]
-
-    def _match(self, path: Any) -> list[str]:
-        return [] if path == [] else expand(self, path)
+    def _copy_directory(self, source: str, target: str) -> None:
+        self._make_directory(normalize_path(target), True, self._tree().resolve(source)[1] | _OWNER_BITS)
 
     def _with_parents(self, path: str, create: Callable[[], object], source: Path | None = None) -> None:
         """Users of object stores expect no directories, so a missing one is created."""
@@ -445,17 +464,31 @@ def _as_text(path: Any) -> Any:
     return [os.fspath(item) for item in path] if isinstance(path, list | tuple) else os.fspath(path)
 
 
-def _outermost(paths: list[str]) -> list[str]:
-    """Drops the paths that lie below another."""
-    unique = dict.fromkeys(paths)
-    return [path for path in unique if not any(str(above) in unique for above in PurePosixPath(path).parents)]
+def _plan(
+    listing: Listing, source: Any, destination: AbstractFileSystem, target: Any, recursive: bool, maxdepth: int | None
+) -> tuple[list[Pair], list[Pair]]:
+    """The pairs to copy from kfs, and the directories to create first."""
+    pairs = pair(listing, source, destination, target, recursive, maxdepth)
+    special = {path for path, _ in pairs if listing.is_listed_as(path, "other")}
+    for path in special:
+        warnings.warn(f"skipped {path}: it is not a file, directory or symlink", stacklevel=3)
+    pairs = [it for it in pairs if it[0] not in special]
+    return pairs, directories(pairs, source, target, lambda path: listing.is_listed_as(path, "directory"))
 
 
-def _without_special_files(pairs: list[Pair], listing: Listing) -> list[Pair]:
-    special = {path for path, info in listing.listed.items() if info["type"] in ("link", "other")}
-    for source in special.intersection(source for source, _ in pairs):
-        warnings.warn(f"skipped {source}: it is a symlink or a special file; use the kfs command", stacklevel=3)
-    return [(source, target) for source, target in pairs if source not in special]
+def _refusing_links(listing: Listing, transfer: _Transfer) -> _Transfer:
+    def checked(source: str, target: str, progress: Callback) -> None:
+        if listing.is_listed_as(source, "link"):
+            listing.tree.resolve(source)
+            raise unfollowable(source)
+        transfer(source, target, progress)
+
+    return checked
+
+
+def _download_directory(tree: Tree, source: str, target: str) -> None:
+    if not os.path.isdir(target):
+        os.makedirs(target, tree.resolve(source)[1] | _OWNER_BITS, exist_ok=True)
 
 
 def _copy(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:
@@ -465,5 +498,5 @@ def _copy(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:
 
 
 def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, _MISSING):
+    if not isinstance(error, MISSING):
         raise error

@@ -1,12 +1,16 @@
 """A seekable file that downloads only what is read, and streams once it is read in order."""
 
+import contextlib
 import errno
 import io
+from collections.abc import Callable
 from typing import Any
 
+from ._bulk import run_all
 from ._child import Channel, Login
-from ._errors import FileChangedError
+from ._errors import FileChangedError, error_of, is_connection_failure
 from ._records import At, Info, decode_info, encode_path
+from ._tree import Tree, may_be_link
 
 _BUFFER_BYTES = 16 << 10
 _CHUNK_BYTES = 512 << 10
@@ -15,6 +19,9 @@ _ADJACENT_REQUESTS = 2
 _READ_AHEAD_FACTOR = 4
 #: After this many bytes in order, one request covers the rest of the file.
 _STREAM_AFTER_BYTES = 8 << 20
+
+#: A path, and bounds as in a slice.
+Range = tuple[str, int, int | None]
 
 
 class Reader(io.BufferedReader):
@@ -33,6 +40,48 @@ class Reader(io.BufferedReader):
     def read_ahead_to_end(self) -> None:
         """Announces that the rest of the file will be read in order, which saves a few round trips."""
         self._download.reads_to_end = True
+
+
+def read_ranges(tree: Tree, ranges: list[Range], raises: bool) -> list[bytes | OSError]:
+    """Requests all ranges at once, and then those that a symlink was in the way of."""
+    results = _request_ranges(tree, ranges, lambda error: raises and not may_be_link(error))
+    failed = [index for index, result in enumerate(results) if isinstance(result, OSError) and may_be_link(result)]
+    real: dict[str, str | OSError] = {}
+
+    def resolve(path: str) -> None:
+        try:
+            real[path] = tree.resolve(path)[0]["name"]
+        except OSError as error:
+            if raises or is_connection_failure(error):
+                raise
+            real[path] = error
+
+    run_all(resolve, list({ranges[index][0] for index in failed}))
+    again: dict[int, Range] = {}
+    for index in failed:
+        path, start, end = ranges[index]
+        if isinstance(target := real[path], OSError):
+            results[index] = target
+        else:
+            again[index] = target, start, end
+    if again:
+        for index, result in zip(again, _request_ranges(tree, [*again.values()], lambda _: raises), strict=True):
+            results[index] = result
+    return results
+
+
+def _request_ranges(tree: Tree, ranges: list[Range], raises: Callable[[OSError], bool]) -> list[bytes | OSError]:
+    contents = [io.BytesIO() for _ in ranges]
+    errors: dict[int, OSError] = {}
+    encoded = [(encode_path(path), start, end) for path, start, end in ranges]
+    with contextlib.closing(Channel(tree.login)) as channel:
+        for (index, error), piece in channel.parts("read_ranges", ranges=encoded, at=tree.at):
+            contents[index].write(piece)
+            if error is not None:
+                errors[index] = error_of(*error)
+                if raises(errors[index]):
+                    raise errors[index]
+    return [errors.get(index) or content.getvalue() for index, content in enumerate(contents)]
 
 
 class _Download(io.RawIOBase):
@@ -86,7 +135,8 @@ class _Download(io.RawIOBase):
         self._next = self._end = -1
         self._frame_bytes, self._is_replying = 0, False
         try:
-            return channel, decode_info(channel.call("open", path=encode_path(self._path), at=self._at))
+            fields, self.copy_mode = channel.call("open", path=encode_path(self._path), at=self._at)
+            return channel, decode_info(fields)
         except BaseException:
             channel.close()
             raise

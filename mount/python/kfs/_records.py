@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Literal, TypedDict
 
+from fsspec.utils import stringify_path
+
 #: WHEN, and the Unix time in microseconds that it is relative to. None is the current tree.
 At = tuple[str, int] | None
 FileType = Literal["file", "directory", "link", "other"]
@@ -21,6 +23,8 @@ class Info(TypedDict):
     mode: int
     mtime: float
     content_id: str
+    #: The other values describe the symlink's target, unless `type` is `link`.
+    islink: bool
 
 
 @dataclass(frozen=True)
@@ -40,6 +44,14 @@ class Version:
     info: Info
 
 
+def normalize_path(path: Any) -> Any:
+    """Makes a path or a URL absolute, or each one of a list."""
+    if isinstance(path, list):
+        return [normalize_path(item) for item in path]
+    names = stringify_path(path).removeprefix("kfs://").split("/")
+    return "/" + "/".join(name for name in names if name not in ("", "."))
+
+
 def encode_path(path: str) -> str:
     """A name need not be UTF-8, so each of its bytes travels as one character."""
     return os.fsencode(path).decode("latin-1")
@@ -53,7 +65,9 @@ def decode_info(fields: list[Any]) -> Info:
     path, kind, size, mode, mtime, content_id = fields
     file_type = _TYPES.get(kind, "other")
     size = 0 if file_type == "directory" else size
-    return Info(name=decode_path(path), type=file_type, size=size, mode=mode, mtime=mtime, content_id=content_id)
+    name = decode_path(path)
+    islink = file_type == "link"
+    return Info(name=name, type=file_type, size=size, mode=mode, mtime=mtime, content_id=content_id, islink=islink)
 
 
 def decode_time(seconds: float) -> datetime:

@@ -4,18 +4,20 @@ Unlike in fsspec, a path that exists is never a pattern, so that `a[1]` cannot s
 """
 
 import errno
+import posixpath
+import re
+import warnings
+from collections.abc import Callable
 from glob import has_magic
-from typing import TYPE_CHECKING, Any
+from pathlib import PurePosixPath
+from typing import Any
 
 from fsspec import AbstractFileSystem
-from fsspec.utils import other_paths
+from fsspec.utils import glob_translate, other_paths
 
-from ._records import Info
-
-if TYPE_CHECKING:
-    from ._filesystem import KfsFileSystem
-
-Pair = tuple[str, str]
+from ._bulk import Pair
+from ._records import Info, normalize_path
+from ._tree import Tree
 
 
 class Listing(AbstractFileSystem):
@@ -23,10 +25,11 @@ class Listing(AbstractFileSystem):
 
     cachable = False
     root_marker = "/"
+    _strip_protocol = staticmethod(normalize_path)
 
-    def __init__(self, fs: "KfsFileSystem") -> None:
+    def __init__(self, tree: Tree) -> None:
         super().__init__()
-        self._fs, self._strip_protocol = fs, fs._strip_protocol
+        self.tree = tree
         self.listed: dict[str, Info] = {}
 
     def find(self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False) -> Any:
@@ -34,18 +37,28 @@ class Listing(AbstractFileSystem):
         if known is not None and known["type"] != "directory":
             found = {path: known}
         else:
-            found = self._fs.find(path, maxdepth, withdirs, detail=True)
+            found = self.tree.find(normalize_path(path), maxdepth, withdirs)
         self.listed.update(found)
         return found if detail else list(found)
 
+    def glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        found = super().glob(path, maxdepth, **kwargs)
+        for name, info in self.listed.items():
+            if info["type"] == "link" and name not in found and self.tree.follows_links:
+                _report_if_entered(normalize_path(path), name)
+        return found
+
     def info(self, path: str) -> Info:
-        return self.listed.get(path) or self._fs.info(path)
+        return self.listed.get(path) or self.tree.info(path)
 
     def exists(self, path: str) -> bool:
-        return path in self.listed or self._fs.exists(path)
+        return path in self.listed or self.tree.lookup(path) is not None
 
     def isdir(self, path: str) -> bool:
-        return self.listed[path]["type"] == "directory" if path in self.listed else self._fs.isdir(path)
+        return self.is_listed_as(path, "directory") if path in self.listed else self.tree.isdir(path)
+
+    def is_listed_as(self, path: str, kind: str) -> bool:
+        return path in self.listed and self.listed[path]["type"] == kind
 
 
 def expand(tree: AbstractFileSystem, path: Any, recursive: bool = False, maxdepth: int | None = None) -> list[str]:
@@ -53,16 +66,19 @@ def expand(tree: AbstractFileSystem, path: Any, recursive: bool = False, maxdept
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
     found: set[str] = set()
+    missing: set[str] = set()
     for item in map(tree._strip_protocol, path if isinstance(path, list) else [path]):
         tops, depth = [item], maxdepth
         if _is_pattern(tree, item):
             # The pattern counts as one level.
             tops, depth = tree.glob(item, maxdepth=maxdepth), maxdepth and maxdepth - 1
         for top in tops:
-            found.update(tree.find(top, depth, withdirs=True) if recursive and depth != 0 else [top])
+            below = tree.find(top, depth, withdirs=True) if recursive and depth != 0 else [top]
+            (found if below else missing).update(below or [top])
     if not found:
         raise FileNotFoundError(errno.ENOENT, f"{path}: nothing matches")
-    return sorted(found)
+    # The call on a missing path reports it.
+    return sorted(found | missing)
 
 
 def pair(
@@ -89,6 +105,44 @@ def pair(
         keeps_name = not source.endswith("/") and (target.endswith("/") or destination.isdir(target))
     target = target if isinstance(target, list) else destination._strip_protocol(target)
     return list(zip(sources, other_paths(sources, target, keeps_name, isinstance(source, list)), strict=True))
+
+
+def directories(pairs: list[Pair], source: Any, target: Any, is_directory: Callable[[str], bool]) -> list[Pair]:
+    """The directories among `pairs`, and those between them, which a pattern or `maxdepth` does not select."""
+    found = {pair[0]: pair[1] for pair in pairs if is_directory(pair[0])}
+    if pairs and isinstance(source, str) and isinstance(target, str):
+        top = posixpath.commonpath([path for path, _ in pairs])
+        for path, copy in pairs:
+            while path != top:
+                path, copy = posixpath.dirname(path), posixpath.dirname(copy)
+                if path != top or not has_magic(source):
+                    found.setdefault(path, copy)
+    return list(found.items())
+
+
+def outermost(paths: list[str]) -> list[str]:
+    """Drops the paths that lie below another."""
+    unique = dict.fromkeys(paths)
+    return [path for path in unique if not any(str(above) in unique for above in PurePosixPath(path).parents)]
+
+
+def unfollowable(link: str) -> OSError:
+    reason = "it is broken, absolute or a loop, or leads out of its share"
+    return OSError(errno.EINVAL, f"cannot follow the symlink {link!r}: {reason}; repair or remove it")
+
+
+def _report_if_entered(pattern: str, link: str) -> None:
+    """A link that cannot be followed may stand for a directory with matches."""
+    names = pattern.split("/")
+    start = names[: link.count("/") + 1]
+    if "**" in start:
+        start = start[: start.index("**") + 1]
+    if re.match(glob_translate("/".join(start)), link):
+        if "**" in start:
+            # Nearly every large tree has such a link, so an error would make `**` useless.
+            warnings.warn(f"{pattern} may lack matches: {unfollowable(link).strerror}", stacklevel=4)
+        elif len(start) < len(names):
+            raise unfollowable(link)
 
 
 def _is_pattern(tree: AbstractFileSystem, path: str) -> bool:

@@ -16,6 +16,8 @@ from support import USER, run, wait_until
 import kfs
 
 _numbers = itertools.count()
+# Tests compare modes.
+os.umask(0o022)
 
 
 def pytest_addoption(parser):

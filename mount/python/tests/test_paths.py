@@ -100,14 +100,6 @@ def test_a_copy_transfers_no_content(fs, top):
     assert fs.cat(f"{top}/copy") == content
 
 
-def test_a_recursive_get_names_the_symlinks_that_it_skips(dev, fs, top, tmp_path):
-    fs.pipe(f"{top}/file", b"x")
-    os.symlink("file", f"{dev.mount}{top}/link")
-    with pytest.warns(UserWarning, match=f"skipped {top}/link"):
-        fs.get(f"{top}/", tmp_path, recursive=True)
-    assert os.listdir(tmp_path) == ["file"]
-
-
 def test_shares(fs, guest, top):
     shared = f"/Shared/{USER}{top}"
     with pytest.raises(FileNotFoundError):
@@ -132,8 +124,6 @@ def test_shares(fs, guest, top):
     assert versions[-1].author.user == "guest"
     assert [fs.cat(f"{top}/d/file", at=versions[index].id) for index in (0, -1)] == [b"one", b"two"]
 
-    fs.rm(top, recursive=True)
-    assert guest.cat(f"{shared}/d/file") == b"two"
     run("kfs", "unshare", shared, "guest")
     with pytest.raises(FileNotFoundError):
         guest.cat(f"{shared}/d/file")

@@ -7,15 +7,13 @@ mod channel;
 mod requests;
 
 use crate::library::{Kfs, Result};
-use channel::Channel;
+use channel::{Channel, receive_descriptor};
 use clap::Parser;
 use kfs_client::connect::Access;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use std::ffi::OsString;
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::unix::process::parent_id;
 use std::process::ExitCode;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -23,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
-const PROTOCOL: u32 = 1;
+const PROTOCOL: u32 = 2;
 /// A process that C code has forked from Python can keep stdin open, so the parent is checked too.
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this, the session expires instead.
@@ -52,16 +50,12 @@ fn run(Args { protocol, access }: Args) -> anyhow::Result<()> {
     // The first channel logs in, so that this thread can notice Python's exit meanwhile.
     let login = Arc::new(OnceLock::<Result<Kfs>>::new());
     while parent_id() == parent {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut passed = RecvAncillaryBuffer::new(&mut space);
-        match recvmsg(&control, &mut [IoSliceMut::new(&mut [0])], &mut passed, RecvFlags::CMSG_CLOEXEC) {
-            Ok(message) if message.bytes > 0 => {}
-            Err(Errno::AGAIN | Errno::INTR) => continue,
-            _ => break,
-        }
-        // Without a descriptor or a thread to spare, the socket closes, which Python reports.
-        let Some(RecvAncillaryMessage::ScmRights(mut sockets)) = passed.drain().next() else { continue };
-        let Some(socket) = sockets.next() else { continue };
+        let socket = match receive_descriptor(&control) {
+            Ok(Some(socket)) => socket,
+            // Without a descriptor or a thread to spare, the socket closes, which Python reports.
+            Ok(None) | Err(Errno::AGAIN | Errno::INTR) => continue,
+            Err(_) => break,
+        };
         let (login, access) = (Arc::clone(&login), access.clone());
         let _ = thread::Builder::new().name("kfs-python".to_owned()).spawn(move || {
             requests::serve(login.get_or_init(|| Kfs::connect_only_handle(&access)), &Channel::new(socket.into()))

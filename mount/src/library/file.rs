@@ -4,6 +4,7 @@ use super::connection::Connection;
 use super::reader::ensure_file;
 use super::{Metadata, Result};
 use kfs_engines::remote::Entry;
+use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::ranges::PinnedFile;
 use std::fmt;
@@ -38,6 +39,11 @@ impl File {
         self.connection.run(&self.pinned.entry().path, async |_| {
             self.pinned.read(range, &flow, |content| Ok(output.write_all(content)?)).await
         })
+    }
+
+    /// The permissions that a copy without the ACL may have.
+    pub(crate) fn copy_mode(&self) -> u32 {
+        remote_mode(&self.pinned.entry().attr)
     }
 
     pub(super) fn new(connection: &Arc<Connection>, pinned: PinnedFile) -> File {

@@ -149,7 +149,7 @@ impl View {
         })
     }
 
-    async fn open(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+    pub(super) async fn open(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
         let Some(moment) = &self.moment else { return Ok(home.open(path).await?) };
         match Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await {
             // The engine has only a message for a version that it cannot find.

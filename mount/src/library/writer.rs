@@ -1,7 +1,7 @@
 //! An upload as [`Write`]. Only an explicit end of its input publishes the file.
 
 use super::connection::{Connection, Namespace, Transfer};
-use super::{ErrorKind, Result};
+use super::{Error, ErrorKind, Result};
 use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_engines::remote::place::lookup;
@@ -9,7 +9,7 @@ use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Tree, means_directory, umask};
 use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target};
 use proto::chunk::CHUNK_BYTES;
-use proto::message::{Attr, FileKind, Refusal};
+use proto::message::{Attr, Expected, FileKind, Refusal};
 use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -39,6 +39,18 @@ pub struct Writer {
     transfer: Transfer,
 }
 
+/// What a commit does with a file that has the name already.
+#[derive(Clone, Copy, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Intent {
+    Replace,
+    /// Fails.
+    Create,
+    Append,
+    /// Replaces it, unless it has changed since the writer was opened.
+    Update,
+}
+
 impl Writer {
     /// Publishes the file atomically, and returns when it is durable. Fails if any write has failed.
     pub fn commit(mut self) -> Result<()> {
@@ -50,14 +62,31 @@ impl Writer {
     }
 
     pub(super) fn start(connection: &Arc<Connection>, path: &OsStr, overwrite: Overwrite) -> Result<Writer> {
-        let (namespace, target) = connection.run(path, async |home| {
+        let intent = if matches!(overwrite, Overwrite::Never) { Intent::Create } else { Intent::Replace };
+        Ok(Writer::open(connection, path, intent, 0o666)?.0)
+    }
+
+    /// Also returns the size of the file that an append or an update continues.
+    pub(super) fn open(connection: &Arc<Connection>, path: &OsStr, intent: Intent, mode: u32) -> Result<(Writer, u64)> {
+        let (namespace, target, old_size) = connection.run(path, async |home| {
             let tree = home.enter(path).await?;
-            Ok((connection.namespace(&tree), find_target(&tree, path, overwrite).await?))
+            let overwrite = if intent == Intent::Create { Overwrite::Never } else { Overwrite::Always };
+            let mut target = Target { mode: mode & !umask(), ..find_target(&tree, path, overwrite).await? };
+            let mut old = None;
+            if matches!(intent, Intent::Append | Intent::Update) {
+                old = lookup(&tree.session, target.dir, &target.name).await?;
+                ensure!(
+                    old.as_ref().is_none_or(|old| old.kind == FileKind::File),
+                    Error::at(path, ErrorKind::InvalidInput, "not a regular file; if it is a symlink, open its target")
+                );
+                target.overwrite = Overwrite::Only(Expected::of(old.as_ref()));
+            }
+            Ok((connection.namespace(&tree), target, old.map_or(0, |old| old.size)))
         })?;
         let (connection, path, (blocks, input)) = (Arc::clone(connection), path.to_owned(), channel(1));
         let closing = connection.closing();
         let transfer = Transfer::start(move || {
-            let upload = Box::pin(upload(&namespace, &target, input, closing));
+            let upload = Box::pin(upload(&namespace, &target, intent, input, closing));
             let result = connection.run(&path, async |_| namespace.durably(upload).await);
             if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
                 // Remove temporary files that a crash has left, so that they do not make a retry exceed the quota too.
@@ -66,7 +95,7 @@ impl Writer {
             }
             result
         })?;
-        Ok(Writer { buffer: Vec::new(), blocks, transfer })
+        Ok((Writer { buffer: Vec::new(), blocks, transfer }, old_size))
     }
 
     fn send_buffer(&mut self) -> Result<()> {
@@ -120,6 +149,7 @@ pub(super) async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite)
 async fn upload(
     namespace: &Namespace,
     target: &Target,
+    intent: Intent,
     mut input: Receiver<Option<Block>>,
     mut closing: watch::Receiver<()>,
 ) -> anyhow::Result<Attr> {
@@ -150,13 +180,17 @@ async fn upload(
         is_paused = matches!(block, Some(Block::Pause));
         anyhow::Ok(block)
     };
+    let sent = if intent == Intent::Append { &target.for_append() } else { target };
     // Without a resume key, a failure removes the temporary file.
-    let uploaded = uploader.send(target, None, None, next, &allowance, &ProgressBar::hidden()).await?;
+    let uploaded = uploader.send(sent, None, None, next, &allowance, &ProgressBar::hidden()).await?;
     // A file with a gap must not replace the old one.
     if let Err(error) = namespace.ensure_no_loss(lost_before) {
         drop(uploaded);
         uploader.temporaries.clean_up().await;
         bail!(error);
     }
-    uploader.publish(uploaded, target).await
+    match intent {
+        Intent::Append => uploader.append(uploaded, target).await,
+        _ => uploader.publish(uploaded, target).await,
+    }
 }

@@ -3,6 +3,7 @@
 //!
 //! A temporary file is private, unless it already has the directory and the permissions of the final file.
 
+mod append;
 mod clones;
 mod copy;
 mod leftover;

@@ -2,10 +2,14 @@
 //!
 //! A request gets any number of frames with the key `part`, and then one with `done` or `error`.
 
-use rustix::net::{RecvFlags, recv};
+use rustix::io::Errno;
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::io::{self, Read, Write};
+use std::fs::File;
+use std::io::{self, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -33,6 +37,11 @@ impl Channel {
         Ok((serde_json::from_slice(&header)?, payload))
     }
 
+    /// The local file that Python passes after a request.
+    pub fn receive_file(&self) -> io::Result<File> {
+        Ok(receive_descriptor(&self.0)?.ok_or(Errno::MFILE)?.into())
+    }
+
     pub fn send(&self, header: &Value, payload: &[u8]) -> io::Result<()> {
         let header = header.to_string();
         let lengths = [header.len(), payload.len()].map(|length| (length as u32).to_le_bytes());
@@ -51,6 +60,17 @@ impl Channel {
     fn is_cancelled(&self) -> bool {
         recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
     }
+}
+
+/// Receives one byte and the descriptor that comes with it. `None` if this process has too many open.
+pub fn receive_descriptor(socket: impl AsFd) -> Result<Option<OwnedFd>, Errno> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut passed = RecvAncillaryBuffer::new(&mut space);
+    if recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut passed, RecvFlags::CMSG_CLOEXEC)?.bytes == 0 {
+        return Err(Errno::PIPE);
+    }
+    let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = passed.drain().next() else { return Ok(None) };
+    Ok(descriptors.next())
 }
 
 /// Sends content as parts, until Python sends its next request. That cancels a read-ahead after a seek.

@@ -2,7 +2,8 @@
 
 use super::channel::Channel;
 use crate::cli::author;
-use crate::library::{Error, File, Kfs, Metadata, Result, Watcher, Writer};
+use crate::library::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
+use kfs_engines::transfer::attributes::{inherit, local_mode};
 use proto::message::ChangeKind;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -21,6 +22,23 @@ enum Request {
         path: RemotePath,
         at: At,
     },
+    Resolve {
+        path: RemotePath,
+        at: At,
+    },
+    ShareEntrances {
+        path: RemotePath,
+        recursive: bool,
+    },
+    /// What a copy of this local file may keep of its mode.
+    LocalMode {
+        path: RemotePath,
+        mode: u32,
+    },
+    /// Gives the local file that follows the request the owner and permissions of the one at this local path.
+    Inherit {
+        path: RemotePath,
+    },
     Walk {
         path: RemotePath,
         depth: Option<usize>,
@@ -36,6 +54,7 @@ enum Request {
     },
     Mkdir {
         path: RemotePath,
+        mode: u32,
     },
     Copy {
         path: RemotePath,
@@ -59,7 +78,8 @@ enum Request {
     },
     Create {
         path: RemotePath,
-        exclusive: bool,
+        intent: Intent,
+        mode: u32,
     },
     Write,
     Commit,
@@ -108,6 +128,16 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
     let view = |at: At| kfs.view(at.map(|(when, micros)| (when, UNIX_EPOCH + Duration::from_micros(micros))));
     match (request, &mut *stream) {
         (Request::Info { path, at }, _) => return Ok(describe(&path.0, &view(at).metadata(&path.0)?)),
+        (Request::Resolve { path, at }, _) => {
+            let found = view(at).resolve(&path.0)?;
+            return Ok(json!([describe(&found.path, &found.metadata), found.copy_mode]));
+        }
+        (Request::ShareEntrances { path, recursive }, _) => {
+            let found = kfs.share_entrances(&path.0, recursive)?;
+            return Ok(Value::from_iter(found.iter().map(|it| json!([encode(&it.path), it.is_copy]))));
+        }
+        (Request::LocalMode { path, mode }, _) => return Ok(local_mode(&path.0, mode)?.into()),
+        (Request::Inherit { path }, _) => inherit(&path.0, &channel.receive_file()?)?,
         (Request::Walk { path, depth, at }, _) => {
             for entries in view(at).walk(path.0, depth.unwrap_or(usize::MAX))?.chunks(ENTRIES_PER_PART) {
                 let part = Value::from_iter(entries.iter().map(|(path, metadata)| describe(path, metadata)));
@@ -132,20 +162,22 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 json!({ "id": version.id, "time": seconds(version.time), "info": info, "author": author::to_json(author) })
             })));
         }
-        (Request::Mkdir { path }, _) => kfs.create_dir_all(path.0)?,
+        (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
         (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
         (Request::Rename { path, to }, _) => kfs.rename(path.0, to.0)?,
         (Request::Remove { path, recursive: true }, _) => kfs.remove_all_until(&path.0, channel.cancelled())?,
         (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
         (Request::Open { path, at }, _) => {
             let file = view(at).open_file(&path.0)?;
-            let info = describe(&path.0, &file.metadata());
+            let opened = json!([describe(&path.0, &file.metadata()), file.copy_mode()]);
             *stream = Stream::File(Box::new(file));
-            return Ok(info);
+            return Ok(opened);
         }
         (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, channel)?,
-        (Request::Create { path, exclusive }, _) => {
-            *stream = Stream::Writer(if exclusive { kfs.create_new(path.0) } else { kfs.create(path.0) }?);
+        (Request::Create { path, intent, mode }, _) => {
+            let (writer, old_size) = kfs.open_writer(&path.0, intent, mode)?;
+            *stream = Stream::Writer(writer);
+            return Ok(old_size.into());
         }
         (Request::Write, Stream::Writer(writer)) => writer.write_all(payload)?,
         (Request::Commit, Stream::Writer(_)) => {
