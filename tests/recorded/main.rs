@@ -3,11 +3,11 @@
 mod minio;
 mod team;
 mod version_5;
+mod version_6;
 
 use harness::Scratch;
 use harness::recorded::{Recording, checkpoint};
 use proto::log::REQUEST_PARTITIONS;
-use server::data::Identity;
 use std::path::{Path, PathBuf};
 
 fn recordings() -> Vec<PathBuf> {
@@ -21,8 +21,7 @@ async fn assert_replays(recording: &Recording) {
     let scratch = Scratch::new("recorded");
     let data = scratch.join("data");
     recording.unpack(&data).expect("unpacks");
-    let identity = Identity::read(&data, None).expect("reads");
-    assert!(recording.replayed(&identity.cluster_key).expect("replays") == recording.states);
+    assert!(recording.replayed(&data).expect("replays") == recording.states);
     assert!(recording.replayed_from(&data).expect("replays") == recording.states);
     recording.verify_resume(&data).await.expect("goes on");
 }

@@ -158,16 +158,18 @@ use_s3_server() {
     server epoch --from data
 }
 
+# with_other_pin DEVICE PATTERN ARGUMENTS...: runs kfs on a copy of the device, in which those pins are of another key.
+with_other_pin() {
+    rm -rf devices/altered
+    cp -a "devices/$1" devices/altered
+    local pin=(devices/altered/state/kfs/known-keys/*/$2)
+    test -s "$pin"
+    echo 01234567-89abcdef-01234567-89abcdef | tee "${pin[@]}" >/dev/null
+    on altered kfs "${@:3}"
+}
+
 # An intact pin must match, and a pin of another key must stop the command.
 pins() {
-    with_other_pin() {
-        rm -rf devices/altered
-        cp -a "devices/$1" devices/altered
-        local pin=(devices/altered/state/kfs/known-keys/*/$2)
-        test -s "$pin"
-        echo 01234567-89abcdef-01234567-89abcdef >"$pin"
-        on altered kfs "${@:3}"
-    }
     fails 'differs from the one pinned' with_other_pin anna .home ls /
     anna mkdir /later
     fails 'key of bob has changed' with_other_pin anna bob share /later bob
@@ -244,6 +246,113 @@ unfinished_move() {
     anna put -r --move outbox /inbox
     test -z "$(find . -path './outbox/*')"
     test "$(anna ls -a /inbox | xargs), $(anna cat /inbox/{aside,waiting} | xargs)" = 'aside waiting, aside waiting'
+}
+
+# The first backup has the old key. Only the new key's generation shows that it is the newer one.
+replaced_key() {
+    anna get --at old-key /old-key - | cmp <(patched 1 $chunked) -
+    anna get /new-key - | cmp <(large_text) -
+    server restore first-backup --data standby
+    cp -a standby old-keys
+    server rekey --join data --data standby | grep 'now has the new'
+    fails 'not newer' server rekey --join old-keys --data standby
+}
+
+# Earlier releases did not pin the shares of their own user.
+share_pins() {
+    fails 'key of /Shared/anna/project has changed' with_other_pin anna '.share-anna-*' ls /Shared/anna/project
+    test "$(anna cat /code/project/main.c) $(bob cat /Shared/anna/project/main.c)" = 'source source'
+}
+
+fingerprints() {
+    (umask 077; echo "$PASSWORD" >password)
+    reset() { server user passwd "$1" --password-file password --recovery recovery.key --data data; }
+    # with_other_record FILE 'USER KIND' COMMAND...
+    with_other_record() {
+        local status=0
+        sed -i.intact -E "s/ $2 .*/ $2 01234567-89abcdef-01234567-89abcdef/" "$1"
+        "${@:3}" || status=$?
+        mv "$1.intact" "$1"
+        return $status
+    }
+    # Carl is only in the data directory's file, and now dora is only in the one beside the recovery key.
+    sed -i '/ dora /d' data/recovery.fingerprints
+    fails 'not the recorded one' with_other_record data/recovery.fingerprints 'carl home' reset carl
+    fails 'not the recorded one' with_other_record recovery.fingerprints 'dora home' reset dora
+    transfer() { server share transfer /Shared/anna/project bob --recovery recovery.key --data data; }
+    fails 'not recorded here' with_other_record data/recovery.fingerprints 'bob user' transfer
+    { reset carl; reset dora; transfer; } 2>&1 | tee -a /dev/stderr >accepted
+    test -z "$(grep 'on first use' accepted)"
+}
+
+# No quota is free, so only the reservation admits the copies.
+reserved_copies() {
+    fails '[Nn]o such' bob cat /work/unsent-1
+    server user quota bob --bytes 1 --data data
+    mount_as bob
+    bob flush mnt/bob
+    for number in 1 2 3; do bob cat /work/unsent-$number | cmp <(seq 20000) -; done
+    fusermount3 -u mnt/bob
+}
+
+# Only the remembered rule tells that git ignored app/.env.
+git_rules() {
+    save code/app/.gitignore </dev/null
+    echo new | tee code/app/new.{c,log}
+    anna sync code --once
+    anna status code >status
+    grep 'app/\.env.*it was ignored until' status
+    test "$(anna ls /code/app | xargs)" = '.gitignore main.c new.c'
+}
+
+# The rule for logs and the marker are above the share.
+shared_project() {
+    echo new | tee code/project/new.{c,log}
+    anna sync code --once
+    echo reply >member/reply.c
+    bob sync member --once
+    anna sync code --once
+    test "$(cat member/new.c code/project/{reply.c,.env} | xargs)" = 'new reply private'
+    for file in .env build.log new.log; do fails '[Nn]o such' bob cat /Shared/anna/project/$file; done
+}
+
+# Without pins, only the folder remembers the earlier share's key. With them, the new key is accepted.
+replaced_share() {
+    echo private >desk/team/file
+    rm -rf "$top/devices/altered"
+    cp -a "$top"/devices/{anna,altered}
+    rm "$top"/devices/altered/state/kfs/known-keys/*/.{share,accepted,key}-*
+    fails 'share --accept /Shared/anna/team' on altered kfs sync desk --once --allow-uploads
+    fails '[Nn]o such' bob cat /Shared/anna/team/file
+    anna sync desk --once --allow-uploads
+    test "$(bob cat /Shared/anna/team/file)" = private
+}
+
+restore_without_base() {
+    rm -r first-backup
+    restore_backup
+}
+
+next_backup() {
+    server backup next --from backup --data data 2>&1 | tee -a /dev/stderr >report
+    grep 'reusing the earlier backup' report
+    test -z "$(grep 'transferring that content again' report)"
+    rm -r backup
+    server restore next --data next-data
+    server check --data next-data
+}
+
+# The program refuses the recorded log without its append times, and `epoch` would rewrite the page hashes. A restored
+# directory starts on an empty log, so the recorded databases move into one.
+allow_new_log() {
+    mv data recorded
+    server restore backup --data data
+    rm -r data/{state,packs}
+    mv recorded/{state,packs} data
+}
+
+changed_page() {
+    fails 'is damaged' timeout 60 env KFS_BROKERS="$BROKERS" kfs-server run --data data
 }
 
 "$@"

@@ -16,6 +16,10 @@ mod release_28b35ae;
 #[allow(warnings, clippy::all, clippy::undocumented_unsafe_blocks)]
 mod release_19c583a5;
 
+#[rustfmt::skip]
+#[allow(warnings, clippy::all, clippy::undocumented_unsafe_blocks)]
+mod release_a325e6d6;
+
 fn any<T>() -> T {
     unreachable!("nothing calls the generated functions")
 }

@@ -47,6 +47,7 @@ release!(release_29ccc48, "29ccc48", 2, released_clients_use_a_transferred_share
 release!(release_1f148fe, "1f148fe", 3, released_clients_use_a_transferred_share);
 release!(release_28b35ae, "28b35ae", 4, released_clients_use_a_transferred_share);
 release!(release_19c583a5, "19c583a5", 5, released_clients_use_a_transferred_share);
+release!(release_a325e6d6, "a325e6d6", 6, released_clients_use_a_transferred_share);
 
 impl Release {
     fn programs(self) -> Programs {

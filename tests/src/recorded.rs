@@ -10,7 +10,7 @@ pub use history::History;
 pub use team::Team;
 
 use crate::run::Scratch;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use mount::client::{Client, ClientConfig, Secret, WaitLimit};
 use mount::fs::{Caller, CreateHow, Fs, FsConfig, Owners, ROOT, SetAttr};
@@ -28,6 +28,7 @@ use server::admin::users::UserSpec;
 use server::data::{Identity, epoch, init};
 use server::disk::Disk;
 use server::machine::Machine;
+use server::machine::effect::NotApplied;
 use server::machine::kv::{Kv, MemoryKv};
 use server::store::PartitionStore;
 use server::{Server, ServerConfig};
@@ -43,13 +44,16 @@ const USER: &str = "anna";
 /// The password of every recorded user.
 pub const PASSWORD: &str = "correct horse";
 
+/// The earlier key of a rekeyed cluster, which `record.sh` adds to the data directory.
+const REPLACED_KEY_FILE: &str = "replaced.key";
+
 /// The timeout of all requests in a recording.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster's stored data and the expected results of replaying it.
 #[derive(Serialize, Deserialize)]
 pub struct Recording {
-    /// The data directory's files, by relative path. The server was killed some time after its last checkpoint.
+    /// The data directory's files, by relative path. Most servers were killed some time after their last checkpoint.
     files: Vec<(PathBuf, ByteBuf)>,
     /// The records of each topic and partition, from offset 0.
     log: Vec<(Topic, u32, Vec<StoredRecord>)>,
@@ -140,7 +144,7 @@ impl Recording {
                 recording.log.push((topic, partition, records));
             }
         }
-        recording.states = recording.replayed(&Identity::read(data, None)?.cluster_key)?;
+        recording.states = recording.replayed(data)?;
         Ok(recording)
     }
 
@@ -170,13 +174,33 @@ impl Recording {
         Ok(())
     }
 
-    /// Replays the whole log and returns each partition's state hash.
-    pub fn replayed(&self, cluster: &ClusterKey) -> Result<Vec<[u8; 32]>> {
+    /// Replays the whole log with the keys in `data` and returns each partition's state hash.
+    pub fn replayed(&self, data: &Path) -> Result<Vec<[u8; 32]>> {
+        let key = Arc::new(Identity::read(data, None)?.cluster_key);
         let replayed = |partition: u32| {
-            let machine = Machine::new(partition, Arc::new(cluster.clone()));
-            self.applied(partition, machine, &mut MemoryKv::default(), 0)
+            let mut kv = MemoryKv::default();
+            let (machine, next_offset) = match key.generation() {
+                0 => (Machine::new(partition, key.clone()), 0),
+                _ => {
+                    let (dump, fence) = self.replayed_to_fence(data, partition, &mut kv)?;
+                    (Machine::restore(partition, key.clone(), &dump)?, fence + 1)
+                }
+            };
+            self.applied(partition, machine, &mut kv, next_offset)
         };
         (0..REQUEST_PARTITIONS).map(replayed).collect()
+    }
+
+    /// Replays the records of the key that a rekey has replaced. Returns the machine's dump and the fence's offset.
+    fn replayed_to_fence(&self, data: &Path, partition: u32, kv: &mut dyn Kv) -> Result<(Vec<u8>, u64)> {
+        let mut machine = Machine::new(partition, Arc::new(ClusterKey::read(&data.join(REPLACED_KEY_FILE))?));
+        for (offset, record) in (0..).zip(self.requests(partition)?) {
+            match machine.apply(kv, offset, record.append_time_ms, &Bytes::from(record.value.clone())) {
+                Err(NotApplied::NotBegun { .. }) => return Ok((machine.dump(), offset)),
+                applied => drop(applied?),
+            }
+        }
+        bail!("partition {partition} has no fence")
     }
 
     /// Replays the log from the checkpoints in `data` and returns each partition's state hash.
@@ -189,12 +213,16 @@ impl Recording {
     }
 
     fn applied(&self, partition: u32, mut machine: Machine, kv: &mut dyn Kv, from: u64) -> Result<[u8; 32]> {
-        let records = self.log.iter().find(|(topic, number, _)| (*topic, *number) == (Topic::Requests, partition));
-        let (.., records) = records.context("a partition has no log")?;
-        for (offset, record) in (0..).zip(records).skip(from as usize) {
+        for (offset, record) in (0..).zip(self.requests(partition)?).skip(from as usize) {
             machine.apply(kv, offset, record.append_time_ms, &Bytes::from(record.value.clone()))?;
         }
         Ok(machine.state_hash())
+    }
+
+    fn requests(&self, partition: u32) -> Result<&[StoredRecord]> {
+        let records = self.log.iter().find(|(topic, number, _)| (*topic, *number) == (Topic::Requests, partition));
+        let (.., records) = records.context("a partition has no log")?;
+        Ok(records)
     }
 
     async fn restore_log(&self) -> Result<Arc<Recorder>> {

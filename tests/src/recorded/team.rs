@@ -5,7 +5,7 @@ use super::{History, PASSWORD, Recording, TIMEOUT, connect, start, tree};
 use crate::broker::Broker;
 use crate::command::{self, SCRIPT_BOUND};
 use crate::programs::Programs;
-use crate::{Cluster, Scratch, run};
+use crate::{Cluster, Mount, Scratch, run};
 use anyhow::{Context, Result, ensure};
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics};
 use proto::log::memory::MemoryLog;
@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use tokio::task::JoinHandle;
 
 const PREFIX: &str = "kfs";
 /// Those whose history is recorded. Each needs a snapshot.
@@ -71,7 +72,7 @@ impl Team {
         Ok(bytes)
     }
 
-    /// Restarts the killed server on the recorded log.
+    /// Restarts the server on the recorded log.
     pub async fn resume(&self) -> Result<Server> {
         let log = Stamped::fill(log_of(&self.cluster)?, &self.recording).await?;
         start(&self.cluster.data(), &Arc::new(log))
@@ -113,23 +114,34 @@ async fn record(programs: Programs) -> Result<Recording> {
     let mut cluster = Cluster::with_prefix(programs, Broker::own_kafka(PREFIX)?, PREFIX.into())?;
     create_topics(&KafkaSettings::new(cluster.broker.bootstrap(), PREFIX))?;
     let (log, copy) = (log_of(&cluster)?, MemoryLog::new());
-    let starts = Vec::from_iter(durable_partitions().map(|(topic, partition)| (topic, partition, Start::At(0))));
     // The server trims the topics, so they are copied while it runs.
-    let copying = tokio::spawn(copy_records(log.read_from(&starts)?, copy.clone()));
+    let copying = start_copying(&*log, &copy)?;
 
-    create_arrivals(&cluster)?;
     cluster.init_and_start()?;
-    run_step(&cluster, "record.sh", "accounts")?;
-    // This gives every partition a checkpoint.
+    run_step(&cluster, "record.sh", "before_rekey")?;
     cluster.stop_server()?;
+    run_step(&cluster, "record.sh", "rekey")?;
     cluster.start_server()?;
-    let step = format!("work {}", cluster.server().pid());
-    run_step(&cluster, "record.sh", &step)?;
-    cluster.kill_server();
-    for (topic, partition, _) in starts {
+    run_step(&cluster, "record.sh", "after_rekey")?;
+
+    run_step(&cluster, "record.sh", "reserve_quota")?;
+    let mount = Mount::at(&cluster.dir().join("mnt/bob")).context("the script has left no mount to kill")?;
+    cluster.broker.down()?;
+    run_step(&cluster, "record.sh", "copy_offline")?;
+    mount.kill()?;
+    // A consumer may not survive the outage.
+    copying.abort();
+    cluster.broker.up()?;
+    let log = log_of(&cluster)?;
+    let copying = start_copying(&*log, &copy)?;
+    cluster.status()?;
+    cluster.stop_server()?;
+    for (topic, partition) in durable_partitions() {
         let (_, end) = log.bounds(topic, partition)?;
-        run::wait_for("the copy of the log", TIMEOUT, || (copy.bounds(topic, partition).ok()?.1 >= end).then_some(()))?;
+        let is_over = || copying.is_finished() || copy.bounds(topic, partition).is_ok_and(|(_, copied)| copied >= end);
+        run::wait_for("the copy of the log", TIMEOUT, || is_over().then_some(()))?;
     }
+    ensure!(!copying.is_finished(), "the copy of the log has ended with {:?}", copying.await);
     copying.abort();
     run_step(&cluster, "record.sh", "archive")?;
     Recording::capture(&cluster.data(), &copy, BTreeMap::new())
@@ -138,6 +150,15 @@ async fn record(programs: Programs) -> Result<Recording> {
 fn durable_partitions() -> impl Iterator<Item = (Topic, u32)> {
     let topics = Topic::ALL.into_iter().filter(|topic| topic.is_durable());
     topics.flat_map(|topic| (0..topic.partitions()).map(move |partition| (topic, partition)))
+}
+
+/// Copies the records that `copy` lacks, in the background.
+fn start_copying(log: &dyn Log, copy: &MemoryLog) -> Result<JoinHandle<Result<()>>> {
+    let mut starts = Vec::new();
+    for (topic, partition) in durable_partitions() {
+        starts.push((topic, partition, Start::At(copy.bounds(topic, partition)?.1)));
+    }
+    Ok(tokio::spawn(copy_records(log.read_from(&starts)?, copy.clone())))
 }
 
 async fn copy_records(mut consumer: Consumer, copy: MemoryLog) -> Result<()> {
