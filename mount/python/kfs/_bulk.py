@@ -1,13 +1,15 @@
 """Runs the calls on many files concurrently, so that their round trips overlap."""
 
+import contextlib
 import posixpath
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from fsspec.callbacks import Callback
 
-from ._child import can_wait_for_threads
+from ._child import is_locked_by_caller
 from ._errors import is_connection_failure
 
 _T = TypeVar("_T")
@@ -18,30 +20,16 @@ Pair = tuple[str, str]
 
 def run_all(work: Callable[[_T], object], items: Sequence[_T], stop: threading.Event | None = None) -> None:
     """Raises the first error. It or Ctrl-C sets `stop`, after which no item starts."""
-    stopped, waiting = stop or threading.Event(), iter(items)
-    errors: list[BaseException] = []
+    count = min(len(items), _MAX_THREADS) if len(items) > 1 and not is_locked_by_caller() else 0
+    _run_on_threads(work, items, count, stop or threading.Event())
 
-    def drain() -> None:
-        try:
-            for item in waiting:
-                if stopped.is_set():
-                    return
-                work(item)
-        except BaseException as error:
-            errors.append(error)
-            stopped.set()
 
-    try:
-        threads = _start_threads(drain, min(len(items), _MAX_THREADS))
-        if not threads:
-            drain()
-        for thread in threads:
-            thread.join()
-    except BaseException:
-        stopped.set()
-        raise
-    if errors:
-        raise errors[0]
+def run_aside(work: Callable[[], None]) -> None:
+    """Keeps signal handlers, which run on the main thread, out of the middle of `work`."""
+    if threading.current_thread() is threading.main_thread():
+        _run_on_threads(lambda _: work(), [None], 1, threading.Event())
+    else:
+        work()
 
 
 class Failures:
@@ -132,14 +120,34 @@ class _Stoppable(Callback):
         self._progress.relative_update(inc)
 
 
-def _start_threads(work: Callable[[], None], count: int) -> list[threading.Thread]:
-    """Starts as many as possible. Executors refuse all work once the main thread has ended."""
-    threads = []
-    for _ in range(count if count > 1 and can_wait_for_threads() else 0):
-        thread = threading.Thread(target=work, name="kfs")
+def _run_on_threads(work: Callable[[_T], object], items: Sequence[_T], count: int, stop: threading.Event) -> None:
+    """Uses the caller's thread if no other can start. An executor would refuse all work once the main thread ends."""
+    waiting = iter(items)
+    errors: list[BaseException] = []
+    threads: list[threading.Thread] = []
+
+    def drain() -> None:
         try:
-            thread.start()
-        except RuntimeError:
-            break
-        threads.append(thread)
-    return threads
+            for item in waiting:
+                if stop.is_set():
+                    return
+                work(item)
+        except BaseException as error:
+            errors.append(error)
+            stop.set()
+
+    try:
+        with contextlib.suppress(RuntimeError):
+            while len(threads) < count and not sys.is_finalizing():
+                thread = threading.Thread(target=drain, name="kfs")
+                thread.start()
+                threads.append(thread)
+        if not threads:
+            drain()
+        for thread in threads:
+            thread.join()
+    except BaseException:
+        stop.set()
+        raise
+    if errors:
+        raise errors[0]

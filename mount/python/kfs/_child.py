@@ -10,15 +10,16 @@ import importlib.metadata
 import json
 import os
 import shutil
+import signal
 import socket
 import struct
 import subprocess
-import sys
 import threading
 import weakref
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from ._errors import error_of
@@ -30,6 +31,8 @@ _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30
 #: Longer than the child's own limit on its logout.
 _EXIT_TIMEOUT_SECS = 5
+#: Schedulers send these to every process of a job, whose handler may then save a checkpoint.
+_JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,7 @@ class Channel:
             if child is None or child.process.poll() is not None:
                 child = _children[login] = _Child(login)
                 _recent.append(child)
-            self._login, self._child, self._socket = login, child, child.connect()
+            self.login, self._child, self._socket = login, child, child.connect()
         self._finalizer = weakref.finalize(self, _close_socket, self._socket)
         self._finalizer.atexit = False
 
@@ -62,7 +65,9 @@ class Channel:
         return self._socket.fileno() < 0
 
     def close(self) -> None:
-        self._finalizer()
+        # A `finalize` does nothing once Python has begun to exit.
+        self._finalizer.detach()
+        _close_socket(self._socket)
 
     def call(self, op: str, payload: bytes | bytearray | memoryview = b"", **arguments: object) -> Any:
         """Sends a request that has no parts, and returns its result."""
@@ -104,7 +109,7 @@ class Channel:
             return header
         if header.get("login_failed") or header["error"][0] == "LoginRefused":
             # The next call logs in again, because the user may have repaired the login.
-            _forget(self._login, self._child)
+            _forget(self.login, self._child)
         raise error_of(*header["error"])
 
     def read(self, size: int) -> bytearray:
@@ -128,9 +133,14 @@ def call(login: Login, op: str, **arguments: object) -> Any:
         return channel.call(op, b"", **arguments)
 
 
-def can_wait_for_threads() -> bool:
-    """False while Python tears down, and in a signal handler that has interrupted the holder of the lock."""
-    return not sys.is_finalizing() and not _lock._is_owned()  # type: ignore[attr-defined]
+def is_locked_by_caller() -> bool:
+    """Whether this is a signal handler that has interrupted the lock's holder. It must not wait for other threads."""
+    return bool(_lock._is_owned())  # type: ignore[attr-defined]
+
+
+def stop_all() -> None:
+    for child in list(_started):
+        child.stop()
 
 
 def disconnect(login: Login) -> None:
@@ -147,13 +157,21 @@ class _Child:
         command = [_find_program(variables), "serve-python", f"--protocol={PROTOCOL}", *login.flags]
         self._control, far_end = _socket_pair()
         self._control.settimeout(_ACCEPT_TIMEOUT_SECS)
-        with far_end:
-            # Its own session keeps Ctrl-C from reaching it.
+        # The child inherits the blocked signals, so they cannot end it even while it starts.
+        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        try:
+            signal.pthread_sigmask(signal.SIG_BLOCK, _JOB_SIGNALS)
+            # Its own session keeps the terminal's signals from reaching it.
             self.process = subprocess.Popen(
                 command, stdin=far_end.fileno(), stdout=subprocess.DEVNULL, env=variables, start_new_session=True
             )
-        # This also runs when Python exits.
-        self.stop = weakref.finalize(self, _stop, self.process, self._control, os.getpid())
+        finally:
+            far_end.close()
+            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
+        self.stop = partial(_stop, self.process, self._control, os.getpid())
+        _started.add(self)
+        # At exit, `stop_all` comes later than this would.
+        weakref.finalize(self, self.stop).atexit = False
 
     def connect(self) -> socket.socket:
         near_end, far_end = _socket_pair()
@@ -246,6 +264,7 @@ def _after_fork() -> None:
 _lock = threading.RLock()
 _sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
 _children: "weakref.WeakValueDictionary[Login, _Child]" = weakref.WeakValueDictionary()
+_started: "weakref.WeakSet[_Child]" = weakref.WeakSet()
 # Keeps the children without an open channel alive.
 _recent: deque[_Child] = deque(maxlen=_MAX_IDLE_CHILDREN)
 os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_after_fork)

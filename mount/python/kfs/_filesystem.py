@@ -19,7 +19,7 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import isfilelike
 
-from . import _child
+from . import _child, _stack, _transactions
 from ._bulk import Pair, run_all, transfer_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
@@ -37,6 +37,18 @@ _Transfer = Callable[[str, str, Callback], None]
 _BLOCK_BYTES = 4 << 20
 #: The owner must be able to fill the copy of a directory.
 _OWNER_BITS = 0o700
+#: fsspec defines these for every filesystem. They have no effect here.
+_FSSPEC_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths"}
+#: What the child does with a file that exists, for each mode that writes.
+_INTENTS = {
+    "wb": "replace",
+    "w+b": "replace",
+    "xb": "create",
+    "x+b": "create",
+    "ab": "append",
+    "a+b": "update",
+    "r+b": "update",
+}
 
 
 class KfsFileSystem(AbstractFileSystem):
@@ -44,6 +56,7 @@ class KfsFileSystem(AbstractFileSystem):
 
     Without options, it logs in like the `kfs` command. The options are that command's flags, so none holds a secret.
     `timeout` is in seconds. With `at`, the filesystem is the read-only tree of that time, version or snapshot.
+    `discard_unclosed` keeps the old content of a file that only a finalizer closes.
     """
 
     protocol = "kfs"
@@ -62,8 +75,11 @@ class KfsFileSystem(AbstractFileSystem):
         prefix: str | None = None,
         timeout: float | None = None,
         at: When | None = None,
+        discard_unclosed: bool = False,
+        **kwargs: Any,
     ) -> None:
-        super().__init__()
+        if unknown := kwargs.keys() - _FSSPEC_OPTIONS:
+            raise TypeError(f"KfsFileSystem() got an unexpected keyword argument {min(unknown)!r}")
         if timeout is not None and timeout <= 0:
             raise ValueError("timeout must be a positive number of seconds")
         files = {"credential": credential, "password-file": password_file, "config": config}
@@ -72,6 +88,9 @@ class KfsFileSystem(AbstractFileSystem):
         values = {**flags, "brokers": brokers, "user": user, "prefix": prefix, "timeout": duration}
         self._login = _child.Login.capture([f"--{name}={value}" for name, value in values.items() if value is not None])
         self._at = _pin(at)
+        self._discards_unclosed = discard_unclosed
+        self._scope = _transactions.scope(self._login)
+        super().__init__()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return *super().__reduce__(), {"_at": self._at}
@@ -80,6 +99,14 @@ class KfsFileSystem(AbstractFileSystem):
     def _fs_token(self) -> str:
         """Equality and Dask's keys must tell `at="1h ago"` from the same words at another time."""
         return str(self._fs_token_) + (f"{self._at[1]:x}" if self._at else "")
+
+    @property
+    def _intrans(self) -> bool:
+        return _transactions.is_running(self)
+
+    @_intrans.setter
+    def _intrans(self, is_running: bool) -> None:
+        _transactions.set_running(self, _transactions.scope(self._login), is_running)
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -133,6 +160,10 @@ class KfsFileSystem(AbstractFileSystem):
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         found = links_as_files(self._tree(kwargs.get("at")).find(normalize_path(path), maxdepth, withdirs))
+        if _stack.is_called_by("pyarrow.fs"):
+            # pyarrow needs names that start with the directory as it was given. Other callers expect absolute ones.
+            skipped = len(normalize_path(path).rstrip("/"))
+            found = {os.fspath(path).rstrip("/") + name[skipped:]: info for name, info in found.items()}
         return found if detail else list(found)
 
     def glob(self, path: Path, maxdepth: int | None = None, **kwargs: Any) -> Any:
@@ -186,32 +217,56 @@ class KfsFileSystem(AbstractFileSystem):
         compression: str | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Opens a file with mode r, w or x. For reading, `at` selects a time, a version id or a snapshot."""
-        if compression is not None and mode in ("wb", "xb"):
+        """Takes the modes of Python's `open`. For reading, `at` selects a time, a version id or a snapshot."""
+        kwargs.pop("cache_type", None)
+        if compression is not None and mode in ("wb", "xb", "ab"):
             # A compressor does not close its file, so the writer has to own it.
             kwargs["compress"] = compr[get_compression(self._strip_protocol(path), compression)]
             compression = None
-        return super().open(path, mode, compression=compression, **kwargs)
+        if "b" not in mode or mode == "rb" or "autocommit" in kwargs:
+            return super().open(path, mode, compression=compression, **kwargs)
+        owner = _transactions.covering(self, [_transactions.scope(self._login), self._scope])
+        file = self._open(normalize_path(path), mode, autocommit=owner is None, **kwargs)
+        if owner is not None and isinstance(file, Writer):
+            owner.transaction.files.append(file)
+        return file if compression is None else compr[get_compression(file.path, compression)](file, mode=mode[0])
 
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, at: When | None = None, **kwargs: Any
     ) -> Reader | Writer:
-        if mode == "rb":
-            tree = self._tree(at)
-            reader = tree.following(path, lambda real: Reader(self._login, real, tree.at))
-            reader.path = path
-            return reader
-        if mode not in ("wb", "xb"):
-            raise io.UnsupportedOperation(f"{path}: cannot open with mode {mode!r}; kfs writes whole files, so use w")
-        self._ensure_current(at)
-        channel = _child.Channel(self._login)
-        try:
-            options = {"intent": "create" if mode == "xb" else "replace", "mode": kwargs.get("_new_mode", 0o666)}
-            self._with_parents(path, partial(channel.call, "create", b"", path=encode_path(path), **options))
-        except BaseException:
-            channel.close()
-            raise
-        return Writer(channel, path, autocommit, kwargs.get("compress"))
+        mode = mode.replace("b", "") + "b"
+        if mode != "rb":
+            self._ensure_current(at)
+            return self._open_writer(path, mode, autocommit, kwargs.get("compress"), kwargs.get("_new_mode", 0o666))
+        # Only blockcache passes this. Its blocks would mix the versions of a file.
+        if kwargs.get("cache_type") == "none":
+            raise io.UnsupportedOperation(f"{path}: kfs does not support blockcache; use filecache or simplecache")
+        tree = self._tree(at)
+        reader = tree.following(path, lambda real: Reader(self._login, real, tree.at))
+        reader.path = path
+        return reader
+
+    def _open_writer(
+        self, path: str, mode: str, autocommit: bool, compress: Callable[..., Any] | None, permissions: int
+    ) -> Writer:
+        if mode not in _INTENTS:
+            raise io.UnsupportedOperation(f"{path}: invalid mode {mode!r}; use r, w, x or a, and optionally +")
+        with contextlib.ExitStack() as on_failure:
+            channel = on_failure.enter_context(contextlib.closing(_child.Channel(self._login)))
+            create = partial(channel.call, "create", path=encode_path(path), intent=_INTENTS[mode], mode=permissions)
+            old_size = create() if mode == "r+b" else self._with_parents(path, create)
+            file = Writer(
+                channel, path, autocommit, compress, mode=mode, start=old_size, discard_unclosed=self._discards_unclosed
+            )
+            on_failure.callback(file.discard)
+            if mode == "r+b" or (mode == "a+b" and old_size > 0):
+                with Reader(self._login, path, None) as old:
+                    old.read_ahead_to_end()
+                    file._load(old)
+            elif "+" in mode:
+                file._load(None)
+            on_failure.pop_all()
+        return file
 
     def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         content: bytes = self.cat_ranges([path], [start], [end], on_error="raise", **kwargs)[0]
@@ -437,16 +492,15 @@ class KfsFileSystem(AbstractFileSystem):
     def _copy_directory(self, source: str, target: str) -> None:
         self._make_directory(normalize_path(target), True, self._tree().resolve(source)[1] | _OWNER_BITS)
 
-    def _with_parents(self, path: str, create: Callable[[], object], source: Path | None = None) -> None:
+    def _with_parents(self, path: str, create: Callable[[], Any], source: Path | None = None) -> Any:
         """Users of object stores expect no directories, so a missing one is created."""
         try:
-            create()
-            return
+            return create()
         except FileNotFoundError:
             if source is not None and not self.exists(source):
                 raise
         self.makedirs(self._parent(path), exist_ok=True)
-        create()
+        return create()
 
     def _ensure_current(self, at: When | None = None) -> None:
         if self._at is not None or at is not None:

@@ -27,8 +27,8 @@ Range = tuple[str, int, int | None]
 class Reader(io.BufferedReader):
     """The version that a file had when it was opened. A read returns its bytes, or raises `FileChangedError`."""
 
-    def __init__(self, login: Login, path: str, at: At) -> None:
-        download = self._download = _Download(login, path, at)
+    def __init__(self, login: Login, path: str, at: At, *, details: Info | None = None) -> None:
+        download = self._download = _Download(login, path, at, details)
         super().__init__(download, _BUFFER_BYTES)
         self.path, self.details, self.size = path, download.info, download.info["size"]
 
@@ -40,6 +40,17 @@ class Reader(io.BufferedReader):
     def read_ahead_to_end(self) -> None:
         """Announces that the rest of the file will be read in order, which saves a few round trips."""
         self._download.reads_to_end = True
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        download = self._download
+        return _unpickle, (download.login.flags, download.at, self.details, self.tell()), {"path": self.path}
+
+
+def _unpickle(flags: tuple[str, ...], at: At, details: Info, position: int) -> Reader:
+    """The first read opens the file, because a pool of workers hangs if unpickling raises."""
+    reader = Reader(Login.capture(list(flags)), details["name"], at, details=details)
+    reader.seek(position)
+    return reader
 
 
 def read_ranges(tree: Tree, ranges: list[Range], raises: bool) -> list[bytes | OSError]:
@@ -88,11 +99,11 @@ class _Download(io.RawIOBase):
     mode = "rb"
     reads_to_end = False
 
-    def __init__(self, login: Login, path: str, at: At) -> None:
-        self._login, self._path, self._at = login, path, at
+    def __init__(self, login: Login, path: str, at: At, info: Info | None) -> None:
+        self.login, self._path, self.at = login, path, at
         self._position = self._run_start = self._adjacent_requests = 0
         self._channel: Channel | None = None
-        self.info = self._open()[1]
+        self.info = info or self._open()[1]
 
     def readable(self) -> bool:
         return True
@@ -130,25 +141,25 @@ class _Download(io.RawIOBase):
         super().close()
 
     def _open(self) -> tuple[Channel, Info]:
-        channel = self._channel = Channel(self._login)
+        channel = self._channel = Channel(self.login)
         # The reply in progress: the offsets of its next byte and its end, and what is left of its current frame.
         self._next = self._end = -1
         self._frame_bytes, self._is_replying = 0, False
         try:
-            fields, self.copy_mode = channel.call("open", path=encode_path(self._path), at=self._at)
+            fields, self.copy_mode = channel.call("open", path=encode_path(self._path), at=self.at)
             return channel, decode_info(fields)
         except BaseException:
             channel.close()
             raise
 
     def _connect(self) -> Channel:
-        """Opens the same version again after an error, Ctrl-C or a fork."""
+        """Opens the same version again after an error, Ctrl-C, a fork or unpickling."""
         if self._channel is not None and not self._channel.closed:
             return self._channel
         changed = FileChangedError(errno.ESTALE, f"{self._path}: changed since it was opened; open it again")
         try:
             channel, info = self._open()
-        except FileNotFoundError:
+        except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
             raise changed from None
         if info["content_id"] != self.info["content_id"]:
             channel.close()

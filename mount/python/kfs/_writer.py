@@ -1,64 +1,110 @@
-"""A file that is uploaded while it is written, and published only when it is known to be complete.
+"""A file that is uploaded while it is written, and published unless there is a sign that it is incomplete.
 
-Wrappers such as TextIOWrapper, fsspec's OpenFile and pandas call `close` after an exception too, and so do finalizers.
-`close` therefore checks why it was called.
+Wrappers such as TextIOWrapper, fsspec's OpenFile and pandas call `close` after an exception too, and many libraries
+leave it to a finalizer. `close` therefore checks why it was called.
 """
 
 import contextlib
-import errno
 import io
 import os
+import shutil
 import sys
+import threading
 import warnings
-from collections.abc import Callable
-from types import FrameType, TracebackType
-from typing import Any
+import weakref
+from collections.abc import Callable, Iterator
+from functools import partial
+from types import TracebackType
+from typing import IO, Any, BinaryIO
 
+from . import _child, _exit, _stack
 from ._child import Channel
+from ._draft import Draft
 from ._errors import DiscardedWarning
+from ._tree import Tree
 
-_FRAME_BYTES = 1 << 20
+_NEVER_CLOSED = "it was never closed; use `with`, or call close()"
+_UNCAUGHT = "it was still open after an exception"
 
 
 class Writer(io.BufferedIOBase):
-    """The path keeps its old content until `close`, `commit` or the end of a `with` block that raised nothing."""
+    """The path keeps its old content until the file is closed, committed or finalized without an exception."""
 
-    mode = "wb"
-
-    def __init__(self, channel: Channel, path: str, autocommit: bool, compress: Callable[..., Any] | None) -> None:
-        self.path, self._autocommit, self._pid = path, autocommit, os.getpid()
-        self._upload = _Upload(channel, path)
-        self._written_bytes = 0
-        # What was in progress before the file was opened says nothing about the file.
-        self._earlier_errors, self._earlier_finalizer = _handled_errors(), _running_finalizer()
-        self._output: Any = self._upload
-        if compress is not None:
-            self._output = compress(self._upload, mode="w")
+    def __init__(
+        self,
+        channel: Channel,
+        path: str,
+        autocommit: bool,
+        compress: Callable[..., Any] | None,
+        *,
+        mode: str = "wb",
+        start: int = 0,
+        discard_unclosed: bool = False,
+    ) -> None:
+        self.path = path
+        self.mode = mode
+        self._autocommit = autocommit
+        self._is_dropped = False
+        self._opening = _Opening(discard_unclosed)
+        self._draft = Draft(channel, path, compress, start)
+        _unclosed[self._draft] = weakref.ref(self)
 
     def writable(self) -> bool:
         return True
 
+    def readable(self) -> bool:
+        return "+" in self.mode
+
+    def seekable(self) -> bool:
+        # False makes libraries stream. In an append, TextIOWrapper needs True to omit the byte order mark.
+        return "+" in self.mode or "a" in self.mode
+
     def tell(self) -> int:
-        return self._written_bytes
+        return self._draft.tell()
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        # zipfile tries a seek to choose its format, and streams if that fails.
+        if self.mode == "ab" or (not self.seekable() and _stack.is_called_by("zipfile")):
+            raise io.UnsupportedOperation(f"{self.path}: cannot seek in mode {self.mode}; open it with r+b or w+b")
+        with self._spool() as spool:
+            return spool.seek(offset, whence)
+
+    def truncate(self, size: int | None = None, /) -> int:
+        self.seek(0, io.SEEK_CUR)
+        with self._spool() as spool:
+            self._draft.is_written = True
+            return spool.truncate(size)
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        with self._spool(reads=True) as spool:
+            return spool.read(-1 if size is None else size)
+
+    def read1(self, size: int = -1, /) -> bytes:
+        return self.read(io.DEFAULT_BUFFER_SIZE if size < 0 else size)
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        with self._spool(reads=True) as spool:
+            return spool.readline(-1 if size is None else size)
 
     def write(self, content: Any, /) -> int:
-        if self.closed:
-            raise ValueError(f"{self.path}: the file is closed")
+        self._ensure_open()
         view = memoryview(content)
         view = view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())
-        self._output.write(view)
-        self._written_bytes += len(view)
+        if self.mode == "a+b":
+            self.seek(0, io.SEEK_END)
+        self._draft.write(view)
         return len(view)
 
     def close(self) -> None:
-        """Publishes the file, unless an exception or the garbage collector has led here."""
+        """Publishes the file, unless an exception has led here."""
         if self.closed:
             return
-        error = sys.exc_info()[1]
-        if error is not None and not any(error is earlier for earlier in self._earlier_errors):
-            self._abandon(f"it was closed during a {type(error).__name__}; commit() publishes it even then")
-        elif _running_finalizer() not in (None, self._earlier_finalizer):
-            self._abandon()
+        is_dropped = self._is_dropped or _stack.running_finalizer() not in (None, self._opening.finalizer)
+        if reason := self._opening.doubt_dropped() if is_dropped else self._opening.doubt_closed():
+            self._abandon(reason)
+        elif is_dropped:
+            _finish_dropped(self._draft, self.mode, self._autocommit)
+            super().close()
         else:
             self._finish(self._autocommit)
 
@@ -68,10 +114,8 @@ class Writer(io.BufferedIOBase):
 
     def discard(self) -> None:
         """Closes the file, and leaves the path as it was."""
-        self._upload.cancel()
-        # Otherwise a compressor's finalizer would report that it cannot write its trailer.
-        with contextlib.suppress(OSError, ValueError):
-            self._output.close()
+        self._draft.discard()
+        _unclosed.pop(self._draft, None)
         super().close()
 
     def __exit__(
@@ -83,87 +127,165 @@ class Writer(io.BufferedIOBase):
             self._finish(self._autocommit)
 
     def __del__(self) -> None:
-        self._abandon()
+        if self.closed or not hasattr(self, "_draft"):
+            return
+        self._is_dropped = True
+        if reason := self._opening.doubt_dropped():
+            self._abandon(reason)
+        else:
+            # In a cycle, wrappers may be finalized later and still write. This object is released after all of them.
+            self._publisher = _exit.OnRelease(partial(_finish_dropped, self._draft, self.mode, self._autocommit))
 
     def _dealloc_warn(self, wrapper: object) -> None:
-        """TextIOWrapper and BufferedWriter call this before the garbage collector closes them."""
-        self._abandon()
+        """TextIOWrapper and BufferedWriter call this before their finalizer closes them."""
+        self._is_dropped = True
+
+    def _load(self, old: BinaryIO | None) -> None:
+        """Prepares a mode with `+`, which starts from the `old` content."""
+        with self._spool() as spool:
+            if old is not None:
+                shutil.copyfileobj(old, spool)
+            spool.seek(0, io.SEEK_END if self.mode == "a+b" else io.SEEK_SET)
+
+    @contextlib.contextmanager
+    def _spool(self, reads: bool = False) -> Iterator[IO[bytes]]:
+        self._ensure_open()
+        if reads and not self.readable():
+            raise io.UnsupportedOperation(f"{self.path}: cannot read in mode {self.mode}; open it with r+b or w+b")
+        with self._draft.spool() as spool:
+            yield spool
+
+    def _ensure_open(self) -> None:
+        if self.closed:
+            raise ValueError(f"{self.path}: the file is closed")
 
     def _finish(self, publish: bool) -> None:
         try:
-            if not self.closed and self._output is not self._upload:
-                self._output.close()
-            self._upload.finish(publish)
-        except BaseException:
-            self.discard()
-            raise
-        super().close()
+            _finish(self._draft, self.mode, publish)
+        finally:
+            if self._draft.is_finished:
+                super().close()
 
-    def _abandon(self, reason: str = "it was never closed; use `with`, or call close()") -> None:
-        is_surprising = not self.closed and self._upload.failure is None and os.getpid() == self._pid
+    def _abandon(self, reason: str) -> None:
+        is_surprising = not self.closed and self._draft.upload.failure is None and os.getpid() == self._opening.pid
         self.discard()
         if is_surprising:
             warnings.warn(f"{self.path} was not written, because {reason}", DiscardedWarning, stacklevel=3)
 
 
-class _Upload(io.RawIOBase):
-    """Sends frames of bounded size. After any failure it sends nothing, so a file with a gap is never published."""
+class _Opening:
+    """What was in progress when a file was opened, and so says nothing about it. Each doubt is a reason to discard."""
 
-    def __init__(self, channel: Channel, path: str) -> None:
-        self._channel, self._path, self._buffer = channel, path, bytearray()
-        self._size, self._is_published = 0, False
-        self.failure: OSError | None = None
+    def __init__(self, discard_unclosed: bool) -> None:
+        self.pid = os.getpid()
+        self.finalizer = _stack.running_finalizer()
+        self._thread = threading.current_thread()
+        self._errors = [*_stack.handled_errors(), _stack.uncaught_error()]
+        self._discards_unclosed = discard_unclosed
 
-    def writable(self) -> bool:
-        return True
+    def doubt_closed(self) -> str | None:
+        error = sys.exc_info()[1]
+        if not self._is_new(error):
+            return None
+        return f"it was closed during a {type(error).__name__}; commit() publishes it even then"
 
-    def tell(self) -> int:
-        return self._size
+    def doubt_dropped(self) -> str | None:
+        if self._discards_unclosed or os.getpid() != self.pid:
+            return _NEVER_CLOSED
+        if self._thread is threading.main_thread() and self._is_new(_stack.uncaught_error()):
+            return _UNCAUGHT
+        # The collector can run during any exception. A file that this one concerns is kept alive by its traceback.
+        if _stack.is_collecting_cycles() and not isinstance(sys.exc_info()[1], GeneratorExit):
+            return None
+        return self.doubt_closed() or (_UNCAUGHT if _stack.is_dropping_an_exception() else None)
 
-    def write(self, content: Any, /) -> int:
-        if self.failure is not None:
-            raise self.failure
-        view = memoryview(content).cast("B")
-        try:
-            for start in range(0, len(view), _FRAME_BYTES):
-                self._buffer += view[start : start + _FRAME_BYTES]
-                if len(self._buffer) >= _FRAME_BYTES:
-                    self._send("write")
-        except BaseException as error:
-            self.cancel(error)
-            raise
-        self._size += len(view)
-        return len(view)
+    def doubt_at_exit(self) -> str | None:
+        if self._is_new(_stack.uncaught_error()):
+            return _UNCAUGHT
+        if self._thread.daemon and self._thread.is_alive():
+            return "Python ended while a daemon thread had it open; join that thread"
+        return self.doubt_dropped()
 
-    def finish(self, publish: bool) -> None:
-        if self._is_published:
+    def _is_new(self, error: BaseException | None) -> bool:
+        return error is not None and not any(error is earlier for earlier in self._errors)
+
+
+def _finish(draft: Draft, mode: str, publish: bool) -> None:
+    try:
+        if mode == "r+b" and not draft.is_written:
+            draft.discard()
+        else:
+            draft.finish(publish)
+    finally:
+        if draft.is_finished:
+            _unclosed.pop(draft, None)
+
+
+def _finish_dropped(draft: Draft, mode: str, publish: bool) -> None:
+    """A finalizer cannot raise, so a failure gives a warning and changes the exit status."""
+    if draft.is_finished or draft.upload.failure is not None:
+        # Its owner has seen the failure.
+        _unclosed.pop(draft, None)
+        return
+    try:
+        # Python hides an exception in `fs.open(path, "w").write(make())` from the finalizer.
+        if draft.is_written or "w" not in mode or not _has_content(draft):
+            _finish(draft, mode, publish)
             return
-        if self.failure is not None:
-            raise self.failure
-        self._send("commit" if publish else "write")
-        if publish:
-            self._is_published = True
-            self._channel.close()
-
-    def cancel(self, cause: BaseException | None = None) -> None:
-        self._channel.close()
-        if self.failure is None:
-            discarded = OSError(errno.ECANCELED, f"{self._path}: the upload was discarded; write the file again")
-            self.failure = cause if isinstance(cause, OSError) else discarded
-
-    def _send(self, op: str) -> None:
-        content, self._buffer = self._buffer, bytearray()
-        self._channel.call(op, content)
+        reason = "it was neither written nor closed; call close() to empty the file"
+    except Exception as error:
+        _failed_processes.add(os.getpid())
+        reason = f"it was never closed, and publishing it failed: {error}"
+    draft.discard()
+    _unclosed.pop(draft, None)
+    warnings.warn(f"{draft.path} was not written, because {reason}", DiscardedWarning, stacklevel=3)
 
 
-def _handled_errors() -> list[object]:
-    """The exceptions that all threads are handling, since libraries open and close a file on different threads."""
-    handled: list[object] = list(sys._current_exceptions().values())
-    return [item[1] if isinstance(item, tuple) else item for item in handled]
+def _has_content(draft: Draft) -> bool:
+    old = Tree(draft.login, None).lookup(draft.path)
+    return old is not None and old["size"] > 0
 
 
-def _running_finalizer() -> FrameType | None:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "__del__":
-        frame = frame.f_back
-    return frame
+def _open_writers() -> list[Writer]:
+    return [writer for reference in list(_unclosed.values()) if (writer := reference()) is not None]
+
+
+def _prepare_exit() -> None:
+    """Runs before Python forgets its uncaught exception, and before it finalizes its modules' objects."""
+    with contextlib.ExitStack() as each:
+        for writer in _open_writers():
+            if reason := writer._opening.doubt_at_exit():
+                each.callback(writer._abandon, reason)
+            else:
+                each.callback(_exit.flush_wrappers, writer)
+
+
+def _publish_remaining() -> None:
+    """For the files that Python would finalize too late, or never. One failure does not stop the other steps."""
+    with contextlib.ExitStack() as steps:
+        steps.callback(_report_failure)
+        steps.callback(_child.stop_all)
+        if _unclosed:
+            _exit.release_main_variables()
+        for writer in _open_writers():
+            steps.callback(_close_remaining, writer)
+
+
+def _close_remaining(writer: Writer) -> None:
+    writer._is_dropped = True
+    try:
+        _exit.finalize_wrappers(writer)
+    finally:
+        # This discards the file if a wrapper has failed.
+        writer.close()
+
+
+def _report_failure() -> None:
+    if os.getpid() in _failed_processes:
+        _exit.fail_after_cleanup()
+
+
+# Keeps each draft out of the garbage that its writer is in, so that its socket and compressor are not finalized first.
+_unclosed: dict[Draft, weakref.ref[Writer]] = {}
+_failed_processes: set[int] = set()
+_exit.register(after_handlers=_prepare_exit, after_finalizers=_publish_remaining)

@@ -22,6 +22,12 @@ os.umask(0o022)
 
 def pytest_addoption(parser):
     parser.addoption("--every-pattern", action="store_true", help="run all of fsspec's glob cases, not a sample")
+    parser.addoption("--tier", default="quick", help="quick, ci, or both with a comma; ci is test_comparison.py")
+
+
+def pytest_ignore_collect(collection_path, config):
+    tier = "ci" if collection_path.name == "test_comparison.py" else "quick"
+    return tier not in config.getoption("--tier").split(",") or None
 
 
 def pytest_collection_modifyitems(config, items):

@@ -24,9 +24,9 @@ def run(*command):
     return done.stdout
 
 
-def start_python(code, *arguments):
+def start_python(code, *arguments, imports_kfs=True):
     """The code has `fs`, `os`, `sys` and `child_pid()`. Its process group is its own, as in a terminal."""
-    prelude = "import os, sys, kfs; fs = kfs.KfsFileSystem()\n"
+    prelude = "import os, sys, kfs; fs = kfs.KfsFileSystem()\n" if imports_kfs else "import os, sys\n"
     prelude += "child_pid = lambda: kfs._child._children[fs._login].process.pid\n"
     command = [sys.executable, "-u", "-c", prelude + textwrap.dedent(code), *arguments]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True)

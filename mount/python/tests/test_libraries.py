@@ -1,9 +1,7 @@
-"""pandas, pyarrow, DuckDB and the guide's examples."""
+"""What pandas, pyarrow and DuckDB transfer and publish. `test_comparison.py` has the everyday uses."""
 
 import gc
-import re
-import sys
-from pathlib import Path
+import os
 
 import duckdb
 import numpy as np
@@ -38,18 +36,18 @@ def test_pandas_publishes_nothing_after_a_failure(fs, top):
     assert fs.cat(f"{top}/file") == b"old"
 
 
-def test_a_failed_or_forgotten_parquet_writer_publishes_nothing(fs, top):
+def test_a_forgotten_parquet_writer_publishes_but_a_failed_one_does_not(fs, top):
     table, path = pa.table(FRAME), f"{top}/file"
     with pytest.warns(kfs.DiscardedWarning), pytest.raises(KeyError):  # noqa: SIM117
         with pq.ParquetWriter(path, table.schema, filesystem=fs) as writer:
             writer.write_table(table)
             raise KeyError
+    assert not fs.exists(path)
     writer = pq.ParquetWriter(path, table.schema, filesystem=fs)
     writer.write_table(table)
-    with pytest.warns(kfs.DiscardedWarning):
-        del writer
-        gc.collect()
-    assert not fs.exists(path)
+    del writer
+    gc.collect()
+    assert pq.read_table(path, filesystem=fs) == table
 
 
 @pytest.mark.parametrize("rows_per_group", [100_000, 10_000])
@@ -62,7 +60,9 @@ def test_one_column_of_twenty_downloads_under_15_percent(fs, top, rows_per_group
     assert 0.04 < traffic["bytes_received"] / fs.size(f"{top}/wide.parquet") < 0.15
 
 
-def test_a_partitioned_pyarrow_dataset(fs, top):
+@pytest.mark.parametrize("spelling", ["/{}", "{}", "{}/"])
+def test_a_partitioned_pyarrow_dataset(fs, top, spelling):
+    top = spelling.format(top[1:])
     ds.write_dataset(pa.table(FRAME), top, filesystem=fs, format="parquet", partitioning=["region"])
     dataset = ds.dataset(top, filesystem=fs, partitioning=["region"])
     assert dataset.to_table(filter=ds.field("region") == "north")["total"].to_pylist() == [1, 4]
@@ -77,9 +77,12 @@ def test_duckdb_reads_patterns_and_replaces_files(fs, top):
     assert fs.ls(top, detail=False) == [f"{top}/a.parquet", f"{top}/b.parquet"]
 
 
-def test_the_guides_examples_run(fs, tmp_path, monkeypatch):
-    guide = (Path(__file__).parents[2] / "docs/python.md").read_text()
-    program = "\n".join(re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL))
-    expected = re.findall(r"^ *print\(.*\) +# (.*)", program, re.MULTILINE)
-    monkeypatch.chdir(tmp_path)
-    assert expected and run(sys.executable, "-W", "error::RuntimeWarning", "-c", program).splitlines() == expected
+def test_a_dataset_has_the_rows_of_its_symlinks_or_fails(dev, fs, top):
+    for name in ("store/a", "set/b"):
+        FRAME.to_parquet(f"kfs://{top}/{name}.parquet")
+    os.symlink("../store/a.parquet", f"{dev.mount}{top}/set/a.parquet")
+    run("kfs", "flush", dev.mount)
+    assert ds.dataset(f"{top}/set", filesystem=fs).count_rows() == 2 * len(FRAME)
+    fs.rm(f"{top}/store/a.parquet")
+    with pytest.raises(OSError, match=r"a\.parquet"):
+        ds.dataset(f"{top}/set", filesystem=fs).count_rows()

@@ -15,7 +15,7 @@ import kfs
 
 def test_listings(fs, top):
     fs.pipe({f"{top}/a.csv": b"1", f"{top}/d/b.csv": b"22", f"{top}/d/e/c.txt": b"333"})
-    assert isinstance(fsspec.filesystem("kfs"), kfs.KfsFileSystem)
+    assert isinstance(fsspec.filesystem("kfs", asynchronous=True, use_listings_cache=False), kfs.KfsFileSystem)
     assert fs.ls(f"kfs://{top}/", detail=False) == [f"{top}/a.csv", f"{top}/d"]
     assert fs.ls(f"{top}/a.csv") == [fs.info(f"{top}/a.csv")]
     assert fs.find(top) == [f"{top}/a.csv", f"{top}/d/b.csv", f"{top}/d/e/c.txt"]
@@ -55,8 +55,8 @@ def test_errors_are_pythons(fs, top):
         assert raised.value.errno == errno.ENOTEMPTY
     with pytest.raises(OSError, match="root"):
         fs.rm("/", recursive=True)
-    with pytest.raises(ValueError, match="whole files"):
-        fs.open(file, "ab")
+    with pytest.raises(ValueError, match="invalid mode"):
+        fs.open(file, "rwb")
     assert fs.cat(file) == b"x"
 
 

@@ -127,7 +127,7 @@ def test_a_killed_child_gives_errors_and_then_a_new_connection(fs, top):
 
 ENDINGS = {
     "exit": "sys.exit()",
-    "exception": "raise SystemExit('failed')",
+    "exception": "raise KeyError",
     "kill": "os.kill(os.getpid(), 9)",
     # This fork skips Python's hooks, so the copy keeps the control socket open.
     "kill after a fork in C": "import ctypes; os.kill(os.getpid(), 9) if ctypes.PyDLL(None).fork() else input()",
@@ -135,7 +135,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_neither_the_child_nor_an_upload_outlives_python(dev, fs, top, ending):
+def test_the_child_ends_with_python_and_only_an_exit_publishes(dev, fs, top, ending):
     fs.pipe(f"{top}/file", b"old")
     code = f"""
         file = fs.open(sys.argv[1], "w")
@@ -148,5 +148,5 @@ def test_neither_the_child_nor_an_upload_outlives_python(dev, fs, top, ending):
         process.wait(BOUND_SECS)
         wait_until(lambda: not is_running(child))
         process.stdin.write("\n" if "fork" in ending else "")
-    assert fs.cat(f"{top}/file") == b"old"
+    assert fs.size(f"{top}/file") == (4 * MIB if ending == "exit" else len(b"old"))
     assert os.listdir(f"{dev.mount}{top}") == ["file"]

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import pickle
 import random
 
 import fsspec
@@ -137,3 +138,25 @@ def test_a_failed_get_keeps_the_local_file(fs, top, tmp_path):
     with pytest.raises(KeyError):
         fs.get_file(f"{top}/file", tmp_path / "file", callback=Failing())
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]
+
+
+def test_blockcache_is_refused(fs, top):
+    fs.pipe(f"{top}/file", b"x")
+    with pytest.raises(OSError, match="use filecache"), fsspec.open(f"blockcache::kfs://{top}/file"):
+        pass
+    with fs.open(f"{top}/file", cache_type="none") as file:
+        assert file.read() == b"x"
+
+
+def test_a_pickled_file_reads_the_same_version_or_raises(fs, top):
+    fs.pipe(f"{top}/file", b"headbody")
+    with fs.open(f"{top}/file") as file, fs.open(f"{top}/file", at="now") as past:
+        file.read(4)
+        pickled, pickled_past = pickle.dumps(file), pickle.dumps(past)
+    assert os.environ["KFS_CONFIG"].encode() not in pickled
+    assert pickle.loads(pickled).read() == b"body"
+    fs.pipe(f"{top}/file", b"replaced")
+    assert pickle.loads(pickled_past).read() == b"headbody"
+    copy = pickle.loads(pickled)
+    with pytest.raises(kfs.FileChangedError):
+        copy.read()

@@ -5,6 +5,8 @@ import gc
 import gzip
 import os
 import signal
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
 
 import fsspec
 import pytest
@@ -17,9 +19,9 @@ OPENERS = {
     "text": lambda fs, path: fs.open(path, "w"),
     "gzip": lambda fs, path: fs.open(path, "wb", compression="gzip"),
     "gzip text": lambda fs, path: fs.open(path, "wt", compression="gzip"),
-    "url": lambda fs, path: fsspec.open(f"kfs://{path}", "wb"),
-    "url text": lambda fs, path: fsspec.open(f"kfs://{path}", "w"),
-    "url gzip text": lambda fs, path: fsspec.open(f"kfs://{path}", "w", compression="gzip"),
+    "url": lambda fs, path: fsspec.open(f"kfs://{path}", "wb", **fs.storage_options),
+    "url text": lambda fs, path: fsspec.open(f"kfs://{path}", "w", **fs.storage_options),
+    "url gzip text": lambda fs, path: fsspec.open(f"kfs://{path}", "w", compression="gzip", **fs.storage_options),
 }
 
 
@@ -48,14 +50,18 @@ def test_an_exception_keeps_the_old_file(fs, path, kind):
 
 
 @pytest.mark.parametrize("kind", OPENERS)
-def test_a_forgotten_close_keeps_the_old_file_and_warns(fs, path, kind):
-    file = OPENERS[kind](fs, path)
-    file = file.open() if "url" in kind else file
-    file.write("new" if "text" in kind else b"new")
+def test_a_forgotten_close_publishes_unless_an_option_forbids_it(fs, path, kind):
+    def forget(fs):
+        file = OPENERS[kind](fs, path)
+        file = file.open() if "url" in kind else file
+        file.write("new" if "text" in kind else b"new")
+
     with pytest.warns(kfs.DiscardedWarning, match="never closed"):
-        del file
+        forget(kfs.KfsFileSystem(discard_unclosed=True))
         gc.collect()
     assert fs.cat(path) == b"old"
+    forget(fs)
+    assert (gzip.decompress if "gzip" in kind else bytes)(fs.cat(path)) == b"new"
 
 
 def test_only_an_exception_since_the_open_prevents_publishing(fs, path):
@@ -146,3 +152,106 @@ def test_memory_does_not_grow_with_the_file(top):
             peaks.append(peak_memory(int(process.stdout.readline())) + peak_memory(process.pid))
             print(file=process.stdin, flush=True)
     assert peaks[1] - peaks[0] < 64 * MIB
+
+
+def test_a_transaction_covers_urls_but_not_other_threads(fs, top, path):
+    with pytest.raises(KeyError), fs.transaction:
+        with fsspec.open(f"kfs://{path}", "w") as file:
+            file.write("lost")
+        with fs.open(path, "r+b") as file:
+            file.write(b"lost")
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(lambda: fsspec.filesystem("kfs").pipe(f"{top}/unrelated", b"x")).result()
+        raise KeyError
+    assert fs.cat(f"{top}/*") == {path: b"old", f"{top}/unrelated": b"x"}
+    with fs.transaction:
+        for line in "12":
+            with fsspec.open(f"kfs://{path}", "a") as file:
+                file.write(line)
+        assert fs.cat(path) == b"old"
+    assert fs.cat(path) == b"old12"
+
+
+def test_an_append_transfers_and_counts_only_the_new_content(guest):
+    old = noise(3 * MIB)
+    guest.pipe("/file", old)
+    traffic = Traffic(guest)
+    for tail in (b"one", b"", bytes(5), noise(70_000)):
+        with guest.open("/file", "ab") as file:
+            assert file.tell() == len(old)
+            file.write(tail)
+        old += tail
+    assert traffic["bytes_sent"] + traffic["bytes_received"] < MIB / 4
+    assert guest.cat("/file") == old
+    guest.rm("/file")
+
+
+def test_appended_text_has_one_byte_order_mark(fs, top):
+    for line in "ab":
+        with fs.open(f"{top}/file", "a", encoding="utf-8-sig") as file:
+            file.write(line)
+    assert fs.cat(f"{top}/file") == "ab".encode("utf-8-sig")
+
+
+def test_concurrent_appends_all_arrive(dev, fs, top, path):
+    files = [fs.open(path, "ab") for _ in range(6)]
+    with open(f"{dev.mount}{path}", "ab", buffering=0) as mounted:
+        for number, file in enumerate(files):
+            file.write(b" %d" % number)
+        with ThreadPoolExecutor(6) as pool:
+            list(pool.map(kfs.Writer.close, files))
+        mounted.write(b" mount")
+        os.fsync(mounted.fileno())
+    assert sorted(fs.cat(path).split()) == [b"0", b"1", b"2", b"3", b"4", b"5", b"mount", b"old"]
+    with pytest.raises(KeyError), fs.open(f"{top}/new", "ab") as file:
+        file.write(b"lost")
+        raise KeyError
+    fs.open(f"{top}/new", "ab").close()
+    assert (fs.cat(f"{top}/new"), fs.info(f"{top}/new")["mode"]) == (b"", 0o644)
+
+
+def test_an_append_with_more_extents_than_one_write_takes(fs, path):
+    block = b"x" + bytes(MIB // 2 - 1)
+    with fs.open(path, "ab") as file:
+        file.writelines([block] * 260 + [bytes(MIB)])
+    assert fs.size(path) == 3 + 131 * MIB
+    assert fs.cat_ranges([path] * 2, [0, -MIB - len(block)], [5, None]) == [b"oldx\0", block + bytes(MIB)]
+
+
+@pytest.mark.parametrize("mode", ["wb", "w+b", "r+b", "rb+", "a+b"])
+def test_seeks_work_as_on_a_disk(fs, path, tmp_path, mode):
+    def edit(file):
+        file.write(b"header\n")
+        seen = [file.seek(2 * MIB), file.write(b"tail and more"), file.truncate(file.tell() - 9), file.seek(1)]
+        seen += [file.readline(), file.read(3), file.seek(2)] if "+" in mode else []
+        return [*seen, file.write(b"!")]
+
+    (tmp_path / "file").write_bytes(b"old")
+    with fs.open(path, mode) as remote, open(tmp_path / "file", mode, buffering=0) as local:
+        assert edit(remote) == edit(local)
+        assert fs.cat(path) == b"old"
+    assert fs.cat(path) == (tmp_path / "file").read_bytes()
+
+
+def test_an_update_does_not_overwrite_a_newer_version(fs, top, path):
+    key = fs.ukey(path)
+    with fs.open(path, "r+") as file:
+        assert file.read() == "old"
+    assert fs.ukey(path) == key
+    with pytest.raises(kfs.FileChangedError), fs.open(path, "a+b") as file:
+        file.write(b"lost")
+        fs.pipe(path, b"newer")
+    assert fs.cat(path) == b"newer"
+    with pytest.raises(FileNotFoundError):
+        fs.open(f"{top}/none", "r+b")
+    assert fs.ls(top, detail=False) == [path]
+
+
+def test_plain_modes_stream_and_refuse_a_late_seek(fs, path, monkeypatch):
+    monkeypatch.setattr("tempfile.TemporaryFile", None)
+    with fs.open(path, "wb") as file, zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("member", noise(2 * MIB))
+        with pytest.raises(OSError, match=r"w\+b"):
+            file.seek(0)
+    with fs.open(path) as file:
+        assert zipfile.ZipFile(file).read("member") == noise(2 * MIB)
