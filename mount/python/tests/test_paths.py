@@ -123,6 +123,9 @@ def test_shares(fs, guest, top):
     versions = fs.versions(f"{top}/d/file")
     assert versions[-1].author.user == "guest"
     assert [fs.cat(f"{top}/d/file", at=versions[index].id) for index in (0, -1)] == [b"one", b"two"]
+    with guest.open(f"{shared}/d/file", "ab") as file:
+        file.write(b"!")
+    assert fs.cat(f"{top}/d/file") == b"two!"
 
     run("kfs", "unshare", shared, "guest")
     with pytest.raises(FileNotFoundError):
