@@ -72,6 +72,8 @@ pub enum Observation<'a> {
         quota: Quota,
         used: PerResource<u64>,
         reserved: PerResource<u64>,
+        /// How far usage and reservations together may exceed the quota.
+        overshoot: PerResource<u64>,
         /// The quota may be exceeded, because some session may not know of it yet.
         is_free: PerResource<bool>,
     },

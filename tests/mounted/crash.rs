@@ -37,13 +37,6 @@ fn cluster_with(user: &str) -> Cluster {
     cluster
 }
 
-/// For a test that writes after the server has stopped. Under a quota, an idle mount has no reservation for that.
-fn cluster_without_quota(user: &str) -> Cluster {
-    let cluster = Cluster::start(&executable()).expect("the cluster starts");
-    cluster.user_add_with(user, &[]).expect("the user can be added");
-    cluster
-}
-
 /// Waits until the mount holds a delegation of `dir` and completes changes in it locally.
 fn wait_for_delegation(cluster: &Cluster, mount: &Mount, dir: &str) {
     let waits = || cluster.counter(mount, "waits").unwrap();
@@ -256,7 +249,7 @@ fn a_broker_that_comes_back_is_used_again() {
 
 #[test]
 fn with_the_sync_option_completed_calls_survive_a_kill() {
-    let cluster = cluster_without_quota("strict");
+    let cluster = cluster_with("strict");
     let mount = cluster.mount_with("strict", "sync").unwrap();
     let mut open = fs::File::create(mount.join("file")).unwrap();
     for word in ["written", " and not closed"] {
@@ -395,7 +388,7 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to call umount")]
 fn a_hard_mount_allows_stat_and_unmount_without_a_server() {
-    let mut cluster = cluster_without_quota("hard");
+    let mut cluster = cluster_with("hard");
     let mount = cluster.mount_with("hard", "hard,umount_timeout=3").unwrap();
     cluster.user_add("unused").unwrap();
     let unused = cluster.mount_with("unused", "hard,umount_timeout=3").unwrap();
@@ -500,7 +493,7 @@ fn a_killed_mount_on_a_frozen_disk_restarts_after_the_thaw() {
 
 #[test]
 fn a_mount_without_a_journal_first_replays_orphaned_journals() {
-    let mut cluster = cluster_without_quota("strict");
+    let mut cluster = cluster_with("strict");
     let first = cluster.mount("strict").unwrap();
     wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();
@@ -531,7 +524,7 @@ fn a_mount_without_a_journal_does_not_start_during_another_replay() {
 
 #[test]
 fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
-    let mut cluster = cluster_without_quota("damaged");
+    let mut cluster = cluster_with("damaged");
     let first = cluster.mount("damaged").unwrap();
     wait_for_delegation(&cluster, &first, "");
     cluster.kill_server();
@@ -556,7 +549,7 @@ fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
 
 /// The second mount starts while the first still holds its journal, so it must find that journal later.
 fn assert_running_mount_replays_journal(options: &str) {
-    let mut cluster = cluster_without_quota("heir");
+    let mut cluster = cluster_with("heir");
     let first = cluster.mount("heir").unwrap();
     fs::write(first.join("sent"), "sent").unwrap();
     wait_for_delegation(&cluster, &first, "");
@@ -601,7 +594,7 @@ fn a_running_mount_without_a_journal_replays_an_orphaned_journal() {
 
 /// Suspends a mount that has unsent changes in `dir`. `None` if `content` reached the log first, as it can under load.
 fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
-    let mut cluster = cluster_without_quota("aside");
+    let mut cluster = cluster_with("aside");
     let mount = cluster.mount("aside").unwrap();
     fs::create_dir(mount.join("dir")).unwrap();
     fs::write(mount.join("dir/first"), "first").unwrap();
@@ -660,7 +653,7 @@ fn rejected_changes_are_recoverable_as_conflicts() {
 /// A laptop that was closed for a while, with changes that it had not sent.
 #[test]
 fn a_resumed_mount_does_not_overwrite_newer_changes() {
-    let cluster = cluster_without_quota("asleep");
+    let cluster = cluster_with("asleep");
     let asleep = cluster.mount("asleep").unwrap();
     let names = ["edited", "replaced", "removed"];
     for name in names {

@@ -231,6 +231,10 @@ impl<W: Waiter> Core<W> {
         self.renewals.open_inodes()
     }
 
+    pub(crate) fn is_in_use(&self, now_ms: u64) -> bool {
+        self.is_live() && self.renewals.is_in_use(now_ms, self.grants.table().last_used_ms())
+    }
+
     /// Sets the number of open inodes. While there are any, leases are renewed.
     pub(crate) fn set_open_inodes(&mut self, now_ms: u64, count: usize) {
         if self.renewals.set_open_inodes(count) {

@@ -98,6 +98,8 @@ pub trait QuotaListener: Send + Sync {
     fn is_limited(&self, of: Resource) -> bool;
     /// The resource has a quota.
     fn on_quota_set(&self, of: Resource);
+    /// A session has replaced an earlier one, under a quota that is known already.
+    fn on_new_session(&self, of: Resource);
     /// Returns the unused part of the reservation.
     fn return_unused(&self, of: Resource);
 }
@@ -140,6 +142,11 @@ impl Session {
     /// Reads the core under the session's lock. `read` must not call the session.
     pub fn inspect<T>(&self, read: impl FnOnce(&Core<Caller>) -> T) -> T {
         read(&self.state().core)
+    }
+
+    /// Whether a file is open, or a cache has been used recently.
+    pub fn is_in_use(&self) -> bool {
+        self.inspect(|core| core.is_in_use(monotonic_ms()))
     }
 
     /// Replaces the current session. `start_readers` runs under the lock, just before the first record is sent.
@@ -763,8 +770,9 @@ impl Session {
                 self.forget(ended);
                 // The reservation follows the requests in flight.
                 let Some(quota) = self.quota() else { return };
-                let is_new = |of: &Resource| limited[*of] && !quota.is_limited(*of);
-                Resource::ALL.into_iter().filter(is_new).for_each(|of| quota.on_quota_set(of));
+                for of in Resource::ALL.into_iter().filter(|of| limited[*of]) {
+                    if quota.is_limited(of) { quota.on_new_session(of) } else { quota.on_quota_set(of) }
+                }
             }
         }
     }

@@ -63,7 +63,12 @@ impl Context {
 
     /// [`Self::note_loss`] for a sentence that starts with a file's path.
     pub fn note_file_loss(&self, ino: Ino, what: &str) {
-        self.note_loss(&format!("{} {what}", describe_inode(ino, |ino| self.client.names().path(ino))));
+        self.note_loss(&self.describe_file(ino, what));
+    }
+
+    /// A file's path, followed by `what`.
+    pub fn describe_file(&self, ino: Ino, what: &str) -> String {
+        format!("{} {what}", describe_inode(ino, |ino| self.client.names().path(ino)))
     }
 
     /// Records that a write or change to `ino` has failed after its call returned. Returns the error for the file's

@@ -14,6 +14,7 @@ mod budget;
 mod closes;
 mod delegated;
 mod dirty;
+mod failed;
 mod file;
 mod flush;
 mod handle;

@@ -6,7 +6,7 @@
 use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
-pub const MACHINE_VERSION: u32 = 6;
+pub const MACHINE_VERSION: u32 = 7;
 
 /// The highest version that a machine accepts. Upgrade tests get one extra version, which only chains hashes
 /// differently.
@@ -96,6 +96,8 @@ pub enum Feature {
     AcquiredFiles,
     /// An exhausted metadata disk accepts only deletions.
     ExhaustedDisk,
+    /// Reservations block nobody and may together exceed the quota by a bounded amount, so mounts can keep theirs.
+    Overshoot,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -133,6 +135,7 @@ impl Feature {
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
             Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
+            Self::Overshoot => 7,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

@@ -2,16 +2,20 @@
 //!
 //! A mount completes writes and creates before they are in the log, so it reserves their space first.
 //!
-//! * Usage and reservations together grow only up to the quota. A change with a reservation is never refused for quota.
-//! * A session may add freely until its first `Reserve` shows that it knows of the quota.
+//! * A session gets only quota that is neither used nor reserved, and returns its unused part when that is recalled.
+//! * The reservations of silent sessions block nobody, and none blocks a change that waits for its reply. So usage and
+//!   reservations together can exceed the quota, by at most [`tree::max_overshoot`].
+//! * A change with a reservation is never refused for quota.
+//! * A session may add without a reservation until its first `Reserve` shows that it knows of the quota.
 //! * A silent session's reservation stays for its successor's replay, as long as its uploads do.
 //! * A user's home and shares have one quota. Each stores a copy, and their reservations are kept under the home.
 //! * While the active server's disk is full, every quota counts as zero. Reads, removals and reserved changes still work.
 
 use super::command::{ClientRequest, Modifier};
+use super::features::Feature;
 use super::files::OpenFiles;
 use super::queue::Queue;
-use super::rows::{Allowance, NamespaceRow, RequestContext, Rows, Transaction, namespace_key, reserved_amount};
+use super::rows::{Allowance, NamespaceRow, Rows, Transaction, namespace_key, reserved_amount};
 use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
 use proto::message::{Op, Outcome, PerResource, Quota, Refusal, Resource, Upload};
@@ -21,6 +25,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Beyond its need, a session gets at most the remaining quota divided by this.
 const EXTRA_RESERVATION_DIVISOR: u64 = 16;
+/// A session without a need gets at most the free quota divided by this, and that share of the unassigned overshoot.
+const ALLOWANCE_DIVISOR: u64 = 2;
+/// A session counts as silent once it has not confirmed a recall for this long.
+const RECALL_GRACE_MS: u64 = 1000;
 
 /// The most that a session may claim to have acknowledged before it learned of the quota. It exceeds a mount's write
 /// buffer and the number of its unsent creates.
@@ -98,6 +106,7 @@ impl Quotas {
                     self.lift_limit(sessions, namespace, of)
                 }
             }
+            self.recall_excess(txn, sessions, namespace);
         }
     }
 
@@ -120,13 +129,16 @@ impl Quotas {
     }
 
     /// Deducts a request's changes from their session's reservation. The client has deducted them when it sent them.
-    pub fn spend(&mut self, ctx: &RequestContext, sessions: &Sessions, id: SessionId, request: &ClientRequest) {
-        let mut allowance = ctx.allowance;
+    pub fn spend(&mut self, txn: &mut Transaction, sessions: &mut Sessions, id: SessionId, request: &ClientRequest) {
+        let mut allowance = txn.ctx.allowance;
         allowance.spend(claims(request));
         for of in Resource::ALL {
-            if allowance.own[of] < ctx.allowance.own[of] {
-                self.set_reservation(sessions, ctx.namespace, id, of, allowance.own[of]);
+            if allowance.own[of] < txn.ctx.allowance.own[of] {
+                self.set_reservation(sessions, txn.ctx.namespace, id, of, allowance.own[of]);
             }
+        }
+        if matches!(request.op(), Some(Op::Upload(_))) {
+            self.recall_excess(txn, sessions, txn.ctx.namespace);
         }
     }
 
@@ -204,49 +216,82 @@ impl Quotas {
         };
         let quota = if tree::is_blocked_by_history(txn, of) { 0 } else { quota };
         let had = txn.ctx.allowance.own[of];
-        let is_new = is_accepted && sessions.take_unlimited(to.session, of);
+        let others = txn.ctx.allowance.all[of] - had;
+        let overshoot = tree::max_overshoot(&txn.ctx, of, quota);
+        let can_overshoot = txn.ctx.has(Feature::Overshoot);
+        let home = quota_namespace(sessions, to.session, namespace);
+        // A client asks for a part only after it has waited for the others.
+        let grace_ms = if part { 0 } else { RECALL_GRACE_MS };
+        let silent = self.holders(home, of).filter(|(id, _)| *id != to.session);
+        let silent = silent.filter(|(id, _)| can_overshoot && sessions.ignores_recall(txn.ctx.now, *id, of, grace_ms));
+        let blocking = others.saturating_sub(overshoot.min(total(silent)));
+        let available = quota.saturating_sub(used).saturating_sub(blocking);
+
         // The client already counts its queued changes as spent, but they still need their reservation.
         let keep = keep.saturating_add(waiting_reserved(queue, to.session, of));
-        let keeps = match is_accepted {
-            true => keep.min(if is_new { MAX_UNRESERVED[of] } else { had }),
+        let may_keep = match is_accepted && sessions.take_unlimited(to.session, of) {
+            true => MAX_UNRESERVED[of].min(tree::unreserved_limit(txn, of).saturating_add(had)),
             false => had,
         };
+        // This renews a reservation that has expired while its mount slept.
+        let may_keep = if can_overshoot { may_keep.max(available) } else { may_keep };
+        let keeps = if is_accepted { keep.min(may_keep) } else { had };
 
-        let others = txn.ctx.allowance.all[of] - had;
-        let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
-        let may_free_up = others > 0
+        let free = available.saturating_sub(keeps);
+        let may_free_up = blocking > 0
             || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_unlinked(of));
         let amount = match free.checked_sub(need) {
+            Some(_) if need == 0 && can_overshoot => {
+                let unassigned = overshoot.min(quota).saturating_sub(others);
+                extra.min((available.min(unassigned) / ALLOWANCE_DIVISOR).saturating_sub(keeps))
+            }
             Some(left) => need + extra.min(left / EXTRA_RESERVATION_DIVISOR),
             None if part || !may_free_up => free,
             None => 0,
         };
         self.set_reservation(sessions, namespace, to.session, of, keeps + amount);
+        if can_overshoot && is_accepted && (keeps < keep || keeps > available) {
+            sessions.recall_reservation(txn, to.session, of);
+        }
         if full && need > 0 {
             return Err(Refusal::NoSpace);
         }
-        if need > free && others > 0 && !part {
-            self.recall_reservations(txn, sessions, namespace, of, to.session);
+        if need > free && blocking > 0 && !part {
+            for (id, _) in self.holders(home, of).filter(|(id, _)| *id != to.session) {
+                sessions.recall_reservation(txn, id, of);
+            }
         }
         Ok(Outcome::Reserved { amount, more: amount < need && may_free_up })
     }
 
-    /// Asks the other sessions to return their unused reservations.
-    fn recall_reservations(
-        &mut self,
-        txn: &mut Transaction,
-        sessions: &mut Sessions,
-        namespace: NamespaceId,
-        of: Resource,
-        requester: SessionId,
-    ) {
-        let namespace = quota_namespace(sessions, requester, namespace);
-        let Some(reservations) = self.state.reservations.get(&namespace) else { return };
-        let others = reservations.iter().filter(|(id, held)| **id != requester && held[of] > 0);
-        let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
-        for id in holders {
-            sessions.recall_reservation(txn, id, of);
+    /// Recalls the reservations if they no longer fit the quota together.
+    fn recall_excess(&self, txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId) {
+        if !txn.ctx.has(Feature::Overshoot) || self.state.reservations.is_empty() {
+            return;
         }
+        let home = txn.rows.quota_namespace(namespace);
+        let Some(row) = txn.rows.quota_row(home) else { return };
+        let current = std::mem::replace(&mut txn.ctx.namespace, home);
+        for of in Resource::ALL {
+            let is_blocked = self.is_disk_full() || tree::is_blocked_by_history(txn, of);
+            let Some(quota) = (if is_blocked { Some(0) } else { row.quota[of] }) else { continue };
+            let free = quota.saturating_sub(row.used(of));
+            if self.reserved(home)[of] <= free {
+                continue;
+            }
+            let is_responsive = |(id, _): &(SessionId, u64)| !sessions.ignores_recall(txn.ctx.now, *id, of, 0);
+            let holders: Vec<_> = self.holders(home, of).filter(is_responsive).collect();
+            if total(holders.iter().copied()) > free {
+                holders.into_iter().for_each(|(id, _)| sessions.recall_reservation(txn, id, of));
+            }
+        }
+        txn.ctx.namespace = current;
+    }
+
+    /// The sessions that have reserved some of a home's quota, with their amounts.
+    fn holders(&self, home: NamespaceId, of: Resource) -> impl Iterator<Item = (SessionId, u64)> {
+        let reservations = self.state.reservations.get(&home).into_iter().flatten();
+        reservations.map(move |(id, held)| (*id, held[of])).filter(|(_, amount)| *amount > 0)
     }
 
     /// Applies partition 0's decision about a namespace's quota, unless a newer decision has arrived.
@@ -285,6 +330,10 @@ impl Quotas {
                 (Some(_), Some(_)) => {}
             }
         }
+        if txn.ctx.has(Feature::Overshoot) && txn.rows.quota_namespace(namespace) == namespace {
+            tree::note_quota_change(txn, namespace);
+            self.recall_excess(txn, sessions, namespace);
+        }
         for share in txn.rows.owned_shares(namespace) {
             self.set_quota(txn, sessions, share, quota, decision);
         }
@@ -310,6 +359,7 @@ impl Quotas {
                 quota: if self.is_disk_full() { full } else { row.quota },
                 used: PerResource::of(|of| row.used(of)),
                 reserved: self.reserved(txn.ctx.namespace),
+                overshoot: PerResource::of(|of| tree::max_overshoot(&txn.ctx, of, row.quota[of].unwrap_or(0))),
                 is_free: PerResource::of(|of| members().any(|session| session.unlimited[of])),
             });
         }
@@ -341,6 +391,10 @@ impl Quotas {
 /// The home namespace whose quota a session in `namespace` uses.
 fn quota_namespace(sessions: &Sessions, id: SessionId, namespace: NamespaceId) -> NamespaceId {
     sessions.access().get(&id).map_or(namespace, |access| access.quota_namespace)
+}
+
+fn total(holders: impl Iterator<Item = (SessionId, u64)>) -> u64 {
+    holders.fold(0, |all, (_, held)| all.saturating_add(held))
 }
 
 /// The amount reserved for a session's queued changes.

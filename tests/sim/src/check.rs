@@ -196,7 +196,8 @@ fn failures_explained(history: &Inner, known: &RunFacts<'_>) -> Result<(), Strin
     Ok(())
 }
 
-/// Checks that usage plus reservations never grows beyond the quota, and that no change that fits is refused.
+/// Checks that usage grows beyond the quota only by spending reservations, that both together stay within the overshoot,
+/// and that no change that fits is refused.
 fn quota(history: &Inner) -> Result<(), String> {
     let mut before: Option<QuotaUsage> = None;
     let mut epoch = FIRST_EPOCH;
@@ -222,7 +223,10 @@ fn quota(history: &Inner) -> Result<(), String> {
             let Some(before) = before.filter(is_enforced) else { continue };
             let (was, is) = (before.full(of), room.full(of));
             let slack = if of == Resource::Bytes { counted_twice } else { 0 };
-            if room.quota[of].is_some_and(|quota| is.saturating_sub(slack) > quota.max(was)) {
+            let Some(quota) = room.quota[of] else { continue };
+            let grows_beyond_quota = room.used[of].saturating_sub(slack) > quota.max(before.used[of]);
+            let limit = if grows_beyond_quota { was } else { was.max(quota + room.overshoot[of]) };
+            if is.saturating_sub(slack) > limit {
                 return Err(format!("at {at} more is used and reserved than the quota allows: {before:?}, {room:?}"));
             }
         }
@@ -237,7 +241,7 @@ fn quota(history: &Inner) -> Result<(), String> {
                 }
                 _ => (Resource::Bytes, u64::MAX),
             };
-            let fits = room.quota[of].is_none_or(|quota| room.full(of).saturating_add(adds) <= quota);
+            let fits = room.quota[of].is_none_or(|quota| room.unavailable(of).saturating_add(adds) <= quota);
             if fits {
                 return Err(format!("at {at} was refused what fits: {room:?}, {:?}", applied.op));
             }

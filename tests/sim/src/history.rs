@@ -69,6 +69,7 @@ pub struct QuotaUsage {
     pub quota: Quota,
     pub used: PerResource<u64>,
     pub reserved: PerResource<u64>,
+    pub overshoot: PerResource<u64>,
     /// Whether some session may not know of the quota yet.
     pub is_free: PerResource<bool>,
 }
@@ -77,6 +78,11 @@ impl QuotaUsage {
     /// Usage plus reservations.
     pub fn full(&self, of: Resource) -> u64 {
         self.used[of] + self.reserved[of]
+    }
+
+    /// Usage plus the reservations that others cannot use.
+    pub fn unavailable(&self, of: Resource) -> u64 {
+        self.used[of] + self.reserved[of].saturating_sub(self.overshoot[of])
     }
 }
 
@@ -332,8 +338,14 @@ impl History {
             Observation::Waits { sent, op } => {
                 inner.waited.entry(ChangeId::of(*sent, op)).or_insert(moment);
             }
-            Observation::Room { at, quota, used, reserved, is_free, .. } => {
-                let room = QuotaUsage { quota: *quota, used: *used, reserved: *reserved, is_free: *is_free };
+            Observation::Room { at, quota, used, reserved, overshoot, is_free, .. } => {
+                let room = QuotaUsage {
+                    quota: *quota,
+                    used: *used,
+                    reserved: *reserved,
+                    overshoot: *overshoot,
+                    is_free: *is_free,
+                };
                 inner.quota_usage.insert(*at, room);
             }
             Observation::Hash { at, hash } => {

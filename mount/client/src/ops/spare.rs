@@ -6,12 +6,22 @@ use proto::message::{PerResource, Resource};
 
 /// The least time that must be left of the leases. An active session renews them with twice that left.
 const LEASE_MARGIN_MS: u64 = 2_000;
+/// Twice the most that the pool of inode numbers holds.
+const INODE_ALLOWANCE: u64 = 4096;
 
 impl Client {
-    /// Fills the pool of inode numbers, and makes each reservation ask for `bytes` beyond its need.
+    /// Fills the pool of inode numbers, and keeps enough quota reserved for those and for a write buffer of `bytes`.
     pub fn keep_spare(&self, bytes: usize) {
-        self.inner.quota.set_min_extra_bytes(bytes as u64);
+        // A whole buffer can be spent while a refill is on its way.
+        self.inner.quota.keep_allowance(Resource::Bytes, (bytes as u64).saturating_mul(2));
+        self.inner.quota.keep_allowance(Resource::Inodes, INODE_ALLOWANCE);
         self.has_spare_ino();
+    }
+
+    /// Whether there is no quota, or one with room for all that [`Client::keep_spare`] reserves.
+    #[doc(hidden)]
+    pub fn is_far_from_quota(&self) -> bool {
+        Resource::ALL.into_iter().all(|of| self.inner.quota.has_allowance(of))
     }
 
     /// Whether the reservations suffice for one more file of `bytes`.
@@ -42,7 +52,8 @@ impl Client {
         self.inner.quota.hold(bytes)
     }
 
-    /// [`Client::free_unused`], but keeps the bytes under a [`QuotaHold`], and returns their number.
+    /// [`Client::free_unused`], but keeps what [`Client::keep_spare`] reserves and the bytes under a [`QuotaHold`].
+    /// Returns the number of the latter.
     pub fn free_unheld(&self) -> u64 {
         let free = |of| {
             self.inner.session.release_now();

@@ -14,6 +14,10 @@ fn max_extra(of: Resource) -> u64 {
     }
 }
 
+fn refill_level(granted: u64) -> u64 {
+    granted - granted / 4
+}
+
 pub(crate) struct Ledger {
     of: Resource,
     /// A quota has been seen. This is never reset, because the server grants every request after a quota is removed.
@@ -24,9 +28,13 @@ pub(crate) struct Ledger {
     taken: u64,
     /// How much to reserve beyond the need.
     extra: u64,
-    /// The least that a request reserves beyond its need.
-    pub min_extra: u64,
+    /// How much to keep reserved without a need, so that changes can complete during an outage.
+    pub allowance: u64,
+    /// A refill is due once less than this is reserved.
+    refill_below: u64,
     is_requesting: bool,
+    /// What was reserved when the latest request began.
+    kept: u64,
     /// A report to the server that waits for the reply to the current request.
     report: Option<Keep>,
     /// Whether anything was taken since the last idle check.
@@ -58,8 +66,10 @@ impl Ledger {
             free: 0,
             taken: 0,
             extra: 0,
-            min_extra: 0,
+            allowance: 0,
+            refill_below: 0,
             is_requesting: false,
+            kept: 0,
             report: None,
             used: false,
         }
@@ -112,10 +122,40 @@ impl Ledger {
     /// The request that makes `amount` free. Only one may be in flight.
     pub(crate) fn begin_request(&mut self, amount: u64) -> ReserveRequest {
         self.is_requesting = true;
+        self.kept = self.reserved();
         let need = amount.saturating_sub(self.free);
         // Repeated requests indicate a bulk writer.
         self.extra = (self.extra * 2).clamp(need, max_extra(self.of).max(need));
-        ReserveRequest { keep: self.free + self.taken, need, extra: self.extra.max(self.min_extra) }
+        ReserveRequest { keep: self.reserved(), need, extra: self.extra.max(self.shortfall()) }
+    }
+
+    /// The request that restores the allowance.
+    pub(crate) fn begin_refill(&mut self) -> ReserveRequest {
+        self.is_requesting = true;
+        self.kept = self.reserved();
+        ReserveRequest { keep: self.reserved(), need: 0, extra: self.shortfall() }
+    }
+
+    /// Whether a quarter of the last grant is spent, or [`Ledger::expect_refill`] was called.
+    pub(crate) fn is_refill_due(&self) -> bool {
+        self.limited && self.allowance > 0 && self.reserved() < self.refill_below
+    }
+
+    pub(crate) fn expect_refill(&mut self) {
+        self.refill_below = u64::MAX;
+    }
+
+    /// Whether the server has granted less than the allowance, or has recalled it.
+    pub(crate) fn is_short(&self) -> bool {
+        self.limited && self.refill_below < refill_level(self.allowance)
+    }
+
+    fn reserved(&self) -> u64 {
+        self.free + self.taken
+    }
+
+    fn shortfall(&self) -> u64 {
+        self.allowance.saturating_sub(self.reserved())
     }
 
     /// Adds the `granted` amount and takes `amount`, or with `accepts_less` as much as is free. Returns the amount
@@ -123,6 +163,7 @@ impl Ledger {
     pub(crate) fn finish_request(&mut self, amount: u64, granted: u64, accepts_less: bool) -> (u64, Option<u64>) {
         self.is_requesting = false;
         self.free += granted;
+        self.refill_below = refill_level(self.allowance.min(self.kept + granted));
         let available = amount.min(self.free);
         let takes = if available == amount || accepts_less { available } else { 0 };
         self.free -= takes;
@@ -143,8 +184,9 @@ impl Ledger {
         if self.free > 0 || self.is_requesting { self.amount_to_keep(Keep::Taken) } else { None }
     }
 
-    /// [`Ledger::return_unused`], but keeps up to `held` free.
+    /// [`Ledger::return_unused`], but keeps up to `held` free, or the allowance if that is more.
     pub(crate) fn return_above(&mut self, held: u64) -> Option<u64> {
+        let held = held.max(self.allowance);
         if held == 0 {
             return self.return_unused();
         }
@@ -172,6 +214,7 @@ impl Ledger {
         let keep = if report == Keep::Taken { self.taken } else { self.free + self.taken };
         if report == Keep::Taken && !planted(Bug::GiveBackKeeps) {
             self.free = 0;
+            self.refill_below = 0;
         }
         Some(if planted(Bug::QuotaForgetsWritten) { self.free } else { keep })
     }
@@ -234,6 +277,43 @@ mod tests {
         assert_eq!([(); 2].map(|()| l.return_if_idle(15)), [(Some(15), true), (None, true)]);
         assert!(l.has_free(15) && !l.has_free(16));
         assert_eq!(l.return_unused(), Some(0));
+    }
+
+    #[test]
+    fn the_allowance_outlasts_idleness_and_is_refilled_after_a_quarter() {
+        let mut l = Ledger::new(Resource::Bytes);
+        l.allowance = 100;
+        l.expect_refill();
+        assert!(!l.is_refill_due() && !l.is_short(), "there is no quota");
+        l.limit();
+        assert!(l.is_refill_due());
+        assert_eq!(l.begin_refill(), ReserveRequest { keep: 0, need: 0, extra: 100 });
+        l.finish_request(0, 100, true);
+        assert_eq!([(); 2].map(|()| l.return_if_idle(0).0), [None, None]);
+        assert!(l.take(90));
+        l.spend(25);
+        assert!(!l.is_refill_due());
+        l.spend(1);
+        assert!(l.is_refill_due());
+        assert_eq!(l.begin_refill(), ReserveRequest { keep: 74, need: 0, extra: 26 });
+        l.spend(64);
+        l.finish_request(0, 26, true);
+        assert!(l.is_refill_due() && !l.is_short(), "more was spent during the request");
+    }
+
+    #[test]
+    fn a_reduced_or_recalled_allowance_is_not_requested_again_at_once() {
+        let mut l = Ledger::new(Resource::Bytes);
+        l.allowance = 100;
+        l.limit();
+        l.begin_refill();
+        l.finish_request(0, 40, true);
+        assert!(l.is_short() && !l.is_refill_due());
+        l.begin_refill();
+        l.finish_request(0, 60, true);
+        assert!(!l.is_short());
+        assert_eq!(l.return_unused(), Some(0));
+        assert!(l.is_short() && !l.is_refill_due());
     }
 
     /// The server granted the request before the quota was set, and did not count it then.

@@ -1,5 +1,8 @@
 //! Reserves bytes and inodes under a quota.
 //!
+//! A mount keeps an *allowance* reserved at all times, so that it completes as much during an outage as it would without
+//! a quota. Anything above the allowance is returned when it is idle.
+//!
 //! A ledger stays locked until the request that changes it is submitted, so the server sees the changes in its order.
 
 use super::ledger::{Ledger, ReserveRequest};
@@ -10,12 +13,14 @@ use bytes::Bytes;
 use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
 use proto::task;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// A reservation that is unused for this long is returned.
 const IDLE_AFTER: Duration = Duration::from_millis(500);
+/// How often a mount in use asks for the rest of its allowance. The request takes the place of a lease renewal.
+const RETRY_INTERVAL: Duration = Duration::from_millis(3500);
 /// Bounds the quota that a suspended machine keeps from the others. The write buffer takes no more than this.
 const MAX_HELD_BYTES: u64 = 64 << 20;
 
@@ -53,6 +58,8 @@ struct ResourceState {
     requesting: tokio::sync::Mutex<()>,
     /// Whether the task that returns an idle reservation is running.
     watched: AtomicBool,
+    /// Wakes the task that refills the allowance.
+    changes: watch::Sender<()>,
 }
 
 /// The result of [`Quota::reserve`].
@@ -69,6 +76,7 @@ impl Quota {
             ledger: Ledger::new(of).into(),
             requesting: Default::default(),
             watched: false.into(),
+            changes: watch::Sender::new(()),
         };
         let quota = Arc::new(Quota { session, resources: PerResource::of(state), held_bytes: Arc::default() });
         quota.session.set_quota_listener(Arc::<Quota>::downgrade(&quota));
@@ -87,8 +95,19 @@ impl Quota {
         self.ledger(of).put_back(amount);
     }
 
-    pub fn set_min_extra_bytes(&self, bytes: u64) {
-        self.ledger(Resource::Bytes).min_extra = bytes;
+    /// Keeps `amount` reserved from now on, as far as the server grants it.
+    pub fn keep_allowance(self: &Arc<Self>, of: Resource, amount: u64) {
+        let had_none = std::mem::replace(&mut self.ledger(of).allowance, amount) == 0;
+        if had_none && amount > 0 {
+            task::spawn(refill_allowance(Arc::downgrade(self), of, self.resources[of].changes.subscribe()));
+        }
+        self.refill_soon(of);
+    }
+
+    /// Whether the quota has room for the whole allowance.
+    pub fn has_allowance(&self, of: Resource) -> bool {
+        let ledger = self.ledger(of);
+        !ledger.is_limited() || ledger.allowance > 0 && !ledger.is_short()
     }
 
     pub fn hold(&self, bytes: u64) -> QuotaHold {
@@ -114,7 +133,7 @@ impl Quota {
         }
     }
 
-    /// Returns the unused reservation, except what is held. Gives the unused amount that remains.
+    /// Returns the unused reservation, except the allowance and what is held. Gives the held amount that remains.
     pub fn return_unheld(&self, of: Resource) -> u64 {
         let mut ledger = self.ledger(of);
         let keep = ledger.return_above(self.held(of));
@@ -125,8 +144,15 @@ impl Quota {
     /// Submits a request that has taken `amount` from the reservation.
     pub fn spending<T>(&self, (of, amount): (Resource, u64), submit: impl FnOnce() -> T) -> T {
         let mut ledger = self.ledger(of);
-        ledger.spend(amount);
+        self.spend(&mut ledger, of, amount);
         submit()
+    }
+
+    fn spend(&self, ledger: &mut Ledger, of: Resource, amount: u64) {
+        ledger.spend(amount);
+        if ledger.is_refill_due() {
+            self.resources[of].changes.send_replace(());
+        }
     }
 
     /// [`Quota::spending`], but only if the request can complete locally. Otherwise the amount stays taken.
@@ -137,7 +163,7 @@ impl Quota {
         (of, amount): (Resource, u64),
     ) -> Option<Submitted> {
         let mut ledger = self.ledger(of);
-        self.session.submit_local(op, options, true).inspect(|_| ledger.spend(amount))
+        self.session.submit_local(op, options, true).inspect(|_| self.spend(&mut ledger, of, amount))
     }
 
     /// Reserves `amount`, or with `part` what is left. If the caller gives up, the amount is freed.
@@ -181,6 +207,7 @@ impl Quota {
             self.report_kept(of, keep);
             taken
         };
+        self.resources[of].changes.send_replace(());
         self.return_when_idle(of);
         match reply {
             Ok(Reply { outcome: Outcome::Reserved { .. }, .. }) => Ok(Reserved { taken, more }),
@@ -189,6 +216,28 @@ impl Quota {
                 Err(other.err().unwrap_or(CallError::WrongAnswer { op: "reserve" }))
             }
         }
+    }
+
+    fn refill_soon(&self, of: Resource) {
+        self.ledger(of).expect_refill();
+        self.resources[of].changes.send_replace(());
+    }
+
+    /// Restores the allowance. Nobody waits for this.
+    async fn refill(&self, of: Resource) {
+        let _requesting = self.resources[of].requesting.lock().await;
+        let submitted = {
+            let mut ledger = self.ledger(of);
+            let ReserveRequest { keep, need, extra } = ledger.begin_refill();
+            self.session.submit_uncounted(SessionOp::Reserve { of, keep, need, extra, part: false })
+        };
+        let granted = match submitted.await {
+            Ok(Reply { outcome: Outcome::Reserved { amount, .. }, .. }) => amount,
+            _ => 0,
+        };
+        let mut ledger = self.ledger(of);
+        let (_, keep) = ledger.finish_request(0, granted, true);
+        self.report_kept(of, keep);
     }
 
     /// Tells the server how much stays reserved. The caller must hold the ledger's lock.
@@ -219,20 +268,52 @@ impl Quota {
     }
 }
 
+/// Refills the allowance when it is due. Near the quota, it also asks from time to time whether there is room again.
+async fn refill_allowance(weak: Weak<Quota>, of: Resource, mut changes: watch::Receiver<()>) {
+    let mut has_paused = false;
+    while let Some(quota) = weak.upgrade() {
+        let is_due = quota.ledger(of).is_refill_due();
+        if is_due || has_paused && quota.session.is_in_use() {
+            quota.refill(of).await;
+            has_paused = false;
+            continue;
+        }
+        let is_short = quota.ledger(of).is_short();
+        drop(quota);
+        has_paused = tokio::select! {
+            biased;
+            changed = changes.changed() => match changed {
+                Ok(()) => false,
+                Err(_) => return,
+            },
+            () = tokio::time::sleep(RETRY_INTERVAL), if is_short => true,
+        };
+    }
+}
+
 impl QuotaListener for Quota {
     fn is_limited(&self, of: Resource) -> bool {
         self.ledger(of).is_limited()
     }
 
     fn on_quota_set(&self, of: Resource) {
-        let mut ledger = self.ledger(of);
-        let keep = ledger.limit();
-        self.report_kept(of, keep);
+        {
+            let mut ledger = self.ledger(of);
+            let keep = ledger.limit();
+            self.report_kept(of, keep);
+        }
+        self.refill_soon(of);
+    }
+
+    fn on_new_session(&self, of: Resource) {
+        // The request also renews a reservation that has expired meanwhile.
+        self.refill_soon(of);
     }
 
     fn return_unused(&self, of: Resource) {
         let mut ledger = self.ledger(of);
         let keep = ledger.return_unused();
         self.report_kept(of, keep);
+        self.resources[of].changes.send_replace(());
     }
 }

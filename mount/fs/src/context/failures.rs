@@ -63,8 +63,16 @@ impl FailureCursor {
 #[derive(Default)]
 pub struct Losses {
     failures: Mutex<Failures>,
-    /// The latest losses in words, oldest first, and whether a flush has reported each.
-    notes: Mutex<VecDeque<(String, bool)>>,
+    /// The latest losses in words, oldest first.
+    notes: Mutex<VecDeque<Note>>,
+}
+
+struct Note {
+    what: String,
+    /// How many losses have these words.
+    count: u64,
+    /// Whether a flush has reported it.
+    is_reported: bool,
 }
 
 /// Older losses remain only in the log.
@@ -74,26 +82,40 @@ impl Losses {
     /// Adds a loss in words. Returns `false` if it is listed already and not reported yet.
     pub(super) fn note(&self, what: &str) -> bool {
         let mut notes = self.notes();
-        notes.retain(|(known, is_reported)| known != what || !is_reported);
-        let is_new = notes.iter().all(|(known, _)| known != what);
-        notes.extend(is_new.then(|| (what.to_owned(), false)));
+        notes.retain(|note| note.what != what || !note.is_reported);
+        if let Some(note) = notes.iter_mut().find(|note| note.what == what) {
+            note.count += 1;
+            return false;
+        }
+        notes.push_back(Note { what: what.to_owned(), count: 1, is_reported: false });
         if notes.len() > MAX_NOTES {
             notes.pop_front();
         }
-        is_new
+        true
+    }
+
+    /// Removes a loss that has been repaired.
+    pub(crate) fn withdraw(&self, what: &str) {
+        self.notes().retain_mut(|note| {
+            note.count -= u64::from(note.what == what);
+            note.count > 0
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count() == 0 && self.notes().is_empty()
     }
 
     /// The latest losses in words.
     pub fn described(&self) -> Vec<String> {
-        self.notes().iter().map(|(what, _)| what.clone()).collect()
+        self.notes().iter().map(|note| note.what.clone()).collect()
     }
 
     /// Those of [`Self::described`] that are new since the last call.
     pub fn take_unreported(&self) -> Vec<String> {
         // Each failure has a note too.
         let _ = self.report();
-        let take =
-            |(what, is_reported): &mut (String, bool)| (!std::mem::replace(is_reported, true)).then(|| what.clone());
+        let take = |note: &mut Note| (!std::mem::replace(&mut note.is_reported, true)).then(|| note.what.clone());
         self.notes().iter_mut().filter_map(take).collect()
     }
 
@@ -114,7 +136,7 @@ impl Losses {
     }
 
     pub fn has_unreported(&self) -> bool {
-        self.failures().unreported().is_some() || self.notes().iter().any(|(_, is_reported)| !is_reported)
+        self.failures().unreported().is_some() || self.notes().iter().any(|note| !note.is_reported)
     }
 
     /// Fails if there has been a failure since the last call.
@@ -127,7 +149,7 @@ impl Losses {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn notes(&self) -> MutexGuard<'_, VecDeque<(String, bool)>> {
+    fn notes(&self) -> MutexGuard<'_, VecDeque<Note>> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

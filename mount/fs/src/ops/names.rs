@@ -309,11 +309,7 @@ impl Fs {
             None => Some(volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?),
         };
         self.after_rename((from_dir, &from), (to_dir, &to), how);
-        if let Some(old) = old {
-            self.note_removal(from_dir, &from, old);
-            let moved = volume.meta().last_inode(to_dir, &to).and_then(|ino| volume.writer().file(ino));
-            moved.filter(|file| file.has_writers()).inspect(|file| self.begin_save(file, old));
-        }
+        old.inspect(|old| self.note_removal(from_dir, &from, *old));
         Ok(())
     }
 

@@ -79,10 +79,8 @@ impl Fs {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;
         let _writing = self.root_volume().writer().path_write();
-        let old = self.just_removed(self.ino(dir), name);
         let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
         let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
-        old.inspect(|old| self.begin_save(handle.file(), *old));
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }
 

@@ -92,7 +92,9 @@ impl Fs {
         let mut has_sent = of == Resource::Inodes;
         let volume = self.volume(ino);
         loop {
-            let (reservation, more) = volume.client().ask_for_room(of, amount, false, timeout).await?;
+            // In the last attempt, the server disregards the sessions that have not answered.
+            let is_last = wait > MAX_RETRY_DELAY;
+            let (reservation, more) = volume.client().ask_for_room(of, amount, is_last, timeout).await?;
             if let Some(reservation) = reservation.filter(|reservation| reservation.amount() == amount) {
                 return Ok(Some(reservation));
             }
@@ -107,7 +109,7 @@ impl Fs {
             {
                 continue;
             }
-            if !more || wait > MAX_RETRY_DELAY {
+            if !more || is_last {
                 return Ok(None);
             }
             timeout.wait(tokio::time::sleep(wait)).await?;

@@ -5,7 +5,6 @@
 
 use crate::Fs;
 use crate::error::FsError;
-use crate::write::{File, FileHandle};
 use kfs_client::{CallError, WaitLimit};
 use proto::message::{Upload, View};
 use proto::{Ino, Name};
@@ -54,13 +53,14 @@ impl OldFile {
 
 impl Fs {
     /// Makes unlink, rename and truncate check first that the rest of a save could follow during an outage, and makes
-    /// fallocate check the quota. Without this, only `O_TRUNC` is guarded.
+    /// fallocate check the quota. It also keeps quota reserved for that. Without this, only `O_TRUNC` is guarded.
     pub fn guard_saves(&self) {
         let client = self.client();
         if client.pinned().is_none() {
             self.inner.saves.is_guarded.store(true, Ordering::Relaxed);
             if client.role().can_write() {
                 client.keep_spare(self.config().dirty_bytes);
+                self.root_volume().meta().prefetch_clone_support();
             }
         }
     }
@@ -121,22 +121,6 @@ impl Fs {
         Ok(())
     }
 
-    /// Reserves in the background for a program that may be about to remove a tree.
-    pub(super) fn expect_removals(&self) {
-        let (client, timeout) = (self.client().clone(), WaitLimit::within(self.config().close_timeout));
-        if self.guards_saves() && client.role().can_write() {
-            proto::task::spawn_on(self.runtime(), async move {
-                // The first removal asks again if this fails.
-                let _ = timeout.wait(client.reserve_spare(GROWTH_BYTES)).await;
-            });
-        }
-    }
-
-    /// Keeps the reservation for the new content of `old` until `file` has no writer.
-    pub(super) fn begin_save(&self, file: &File, old: OldFile) {
-        file.begin_save(self.client().hold_quota(self.quota_for(old)));
-    }
-
     pub(super) fn note_removal(&self, dir: Ino, name: &Name, old: OldFile) {
         let removals = &mut self.recent().removals;
         removals.truncate(MAX_REMOVALS - 1);
@@ -158,20 +142,12 @@ impl Fs {
     /// Records a save that an outage has stopped between the removal and the create.
     pub(super) fn create_failed(&self, old: Option<OldFile>, error: &FsError) {
         if let Some(old) = old.filter(|old| old.bytes > 0 && self.is_outage(error)) {
-            let what = "was removed for a save that an outage then stopped; see `kfs versions`";
+            let what = "was removed, and an outage then stopped its save; see `kfs versions`";
             self.root_volume().context().note_file_loss(old.ino, what);
         }
     }
 
-    /// Records a save that an outage has stopped after the old content was gone.
-    pub(super) fn write_failed(&self, handle: &FileHandle, error: &FsError) {
-        if self.is_outage(error) && handle.file().is_being_saved() {
-            let what = "is incomplete, because an outage stopped its save; see `kfs versions`";
-            self.root_volume().context().note_file_loss(handle.ino(), what);
-        }
-    }
-
-    fn is_outage(&self, error: &FsError) -> bool {
+    pub(super) fn is_outage(&self, error: &FsError) -> bool {
         match error {
             FsError::BufferFull { .. } | FsError::Call(CallError::TimedOut { .. }) => true,
             // With `hard`, only a signal ends the wait.

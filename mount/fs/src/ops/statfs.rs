@@ -1,7 +1,7 @@
 //! Reports the namespace's usage. No lease covers it, so it is fetched from the server and cached briefly.
 //!
-//! find, du, rm and grep call statfs early in a tree walk, only to learn the filesystem type (gnulib's fts). Without a
-//! quota, they get the last known values at once.
+//! find, du, rm and grep call statfs early in a tree walk, only to learn the filesystem type (gnulib's fts). Far from
+//! the quota, they get the last known values at once.
 
 use crate::Fs;
 use crate::error::FsError;
@@ -50,16 +50,16 @@ impl Fs {
     /// The namespace's usage. Without a quota, a reply is reused for a second. The last reply is also used while the
     /// server is unreachable, so programs that query every mount do not hang.
     pub async fn statfs(&self, timeout: &WaitLimit) -> Result<Statfs, FsError> {
-        let held_bytes = self.client().free_unheld();
+        self.client().free_unheld();
         let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
-        if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
+        let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
+        if let Some(statfs) = self.last_statfs().value.filter(|_| is_fresh && !is_limited) {
             return Ok(statfs);
         }
         let volume = self.root_volume();
         let request = async {
             let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
-            let statfs = Statfs { bytes_used: statfs.bytes_used.saturating_sub(held_bytes), ..statfs };
             let mut last = self.last_statfs();
             (last.value, last.fetched_at) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
@@ -74,17 +74,14 @@ impl Fs {
     pub async fn statfs_at(&self, ino: u64, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
-        if !dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN)) {
+        let is_walk = dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN));
+        // Near the quota, programs rely on the free space.
+        let known = self.last_statfs().value;
+        let Some(statfs) = known.filter(|_| is_walk && self.client().is_far_from_quota()) else {
             return self.statfs(timeout).await;
-        }
-        match self.known_statfs() {
-            Some(statfs) => {
-                self.ask_statfs_ahead();
-                Ok(statfs)
-            }
-            // The walk may be that of `rm -r`, whose reservation then shares this round trip.
-            None => futures_util::future::join(self.statfs(timeout), async { self.expect_removals() }).await.0,
-        }
+        };
+        self.ask_statfs_ahead();
+        Ok(statfs)
     }
 
     /// Refreshes the cached usage in the background, for the next tree walk.
@@ -98,12 +95,6 @@ impl Fs {
             let mut last = fs.last_statfs();
             (last.value, last.is_prefetching) = (reply.as_ref().and_then(Statfs::of).or(last.value), false);
         });
-    }
-
-    /// The last known usage. `None` under a quota, because programs then rely on the free space.
-    fn known_statfs(&self) -> Option<Statfs> {
-        let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
-        self.last_statfs().value.filter(|_| !is_limited)
     }
 
     fn last_statfs(&self) -> MutexGuard<'_, CachedStatfs> {

@@ -19,13 +19,13 @@ impl Fs {
         writer.before_truncate(ino, timeout).await?;
         let old = self.old_file(ino);
         if let Some(attr) = self.change_locally(Some(old), || writer.setattr_locally(ino, &change), timeout).await? {
-            self.begin_save(&file, old);
+            writer.forget_failed_writes(&file);
             return Ok(self.stat(&attr));
         }
         let (locked_in, on_refused) = (writer.locked_in(ino), Box::new(writer.refusal_handler(ino)));
         let (attr, order) = volume.meta().truncate_undelegated(ino, change, locked_in, on_refused, timeout).await?;
         file.set_undelegated_truncation(order);
-        self.begin_save(&file, old);
+        writer.forget_failed_writes(&file);
         Ok(self.stat(&attr))
     }
 

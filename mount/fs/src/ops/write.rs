@@ -50,9 +50,11 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
         let handle = self.inner.handles.file(number)?;
-        self.client().pace_write(data.len(), timeout).await?;
-        let written = self.write_to(&handle, (offset, how.appends), data, timeout).await;
-        let written = written.inspect_err(|error| self.write_failed(&handle, error))?;
+        let written = self.write_to(&handle, (offset, how.appends), data, timeout).await.inspect_err(|error| {
+            if self.is_outage(error) {
+                self.root_volume().writer().record_failed_write(&handle, (!how.appends).then_some(offset), data);
+            }
+        })?;
         if how.syncs && handle.bypasses() {
             self.fsync(number, timeout).await?;
         }
@@ -66,6 +68,7 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
+        self.client().pace_write(data.len(), timeout).await?;
         let started = Instant::now();
         let (mut data, mut reservation, mut end) = (data, None, None);
         let volume = self.volume(handle.ino());

@@ -4,12 +4,13 @@
 
 use super::batch::{BatchDraft, Stage, WriteBatch, WriteThroughSender};
 use super::dirty::Dirty;
+use super::failed::FailedWrites;
 use super::writeback::SentRequest;
 use crate::context::Failures;
 use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
-use kfs_client::{QuotaHold, SessionPosition, WriteAccess};
+use kfs_client::{SessionPosition, WriteAccess};
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
 use std::collections::VecDeque;
@@ -58,8 +59,6 @@ pub struct State {
     pub(super) is_unfinished: bool,
     /// The sequence number of the last truncation that was accepted without a delegation.
     pub(super) undelegated_truncation: Option<u64>,
-    /// Set from the loss of the old content until the last writer has closed the file.
-    pub(super) save: Option<QuotaHold>,
     /// Keeps a file listed as open while data from a closed handle is only in memory.
     pub(super) unsent_access: Option<WriteAccess>,
     pub(super) dirty: Dirty,
@@ -88,6 +87,7 @@ pub struct State {
     /// Whether the write-back task tracks this file.
     pub(super) is_in_dirty_list: bool,
     pub(super) failures: Failures,
+    pub(super) failed_writes: FailedWrites,
     pub(super) mtime: Time,
 }
 
@@ -213,7 +213,6 @@ impl File {
                 writers: 0,
                 is_unfinished: false,
                 undelegated_truncation: None,
-                save: None,
                 unsent_access: None,
                 dirty: Dirty::default(),
                 only_in: None,
@@ -231,6 +230,7 @@ impl File {
                 is_reply_task_running: false,
                 is_in_dirty_list: false,
                 failures: Failures::default(),
+                failed_writes: FailedWrites::default(),
                 mtime: Time::default(),
             }),
             progress: watch::Sender::new(Progress::default()),
@@ -281,14 +281,6 @@ impl File {
 
     pub fn set_undelegated_truncation(&self, order: u64) {
         self.state().undelegated_truncation = Some(order);
-    }
-
-    pub fn begin_save(&self, hold: QuotaHold) {
-        self.state().save = Some(hold);
-    }
-
-    pub fn is_being_saved(&self) -> bool {
-        self.state().save.is_some()
     }
 
     pub fn locks(&self) -> &InodeLocks {

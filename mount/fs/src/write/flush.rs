@@ -22,7 +22,9 @@ impl Writer {
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         self.wait_for(&handle.file, timeout, reached).await?;
-        handle.failure_cursor.report(&mut handle.file.state().failures)
+        let mut state = handle.file.state();
+        let failed_write = state.failed_writes.report(&handle.failed_write_cursor);
+        handle.failure_cursor.report(&mut state.failures).and(failed_write)
     }
 
     pub async fn wait_for(
@@ -108,14 +110,19 @@ impl Writer {
     /// Fails once after a failed write that no call has reported, so that an incomplete file gets no name unnoticed.
     pub fn check_complete(&self, ino: Ino) -> Result<(), FsError> {
         let Some(file) = self.files.get(ino) else { return Ok(()) };
-        let failures = &mut file.state().failures;
-        FailureCursor::new(failures).check(failures)
+        let mut state = file.state();
+        FailureCursor::new(&state.failures).check(&mut state.failures)?;
+        let cursor = state.failed_writes.cursor();
+        state.failed_writes.check(&cursor)
     }
 
     /// Whether [`Self::check_complete`] would fail for any file.
     pub fn has_incomplete_file(&self) -> bool {
-        self.context.losses().count() > 0
-            && self.files.all().iter().any(|file| file.state().failures.unreported().is_some())
+        let is_incomplete = |file: &Arc<File>| {
+            let state = file.state();
+            state.failures.unreported().is_some() || state.failed_writes.has_unreported()
+        };
+        !self.context.losses().is_empty() && self.files.all().iter().any(is_incomplete)
     }
 
     /// Waits until the file's writes are acknowledged, so that no old data reappears when it grows again. Data beyond

@@ -1,6 +1,7 @@
 //! The state of one open(2) call, and its creation and release.
 
 use super::Writer;
+use super::failed::FailedWriteCursor;
 use super::file::File;
 use crate::context::FailureCursor;
 use crate::error::FsError;
@@ -26,6 +27,7 @@ pub struct FileHandle {
     lost: LostFlag,
     /// Tracks which of the file's write-back errors this handle has reported.
     pub(super) failure_cursor: FailureCursor,
+    pub(super) failed_write_cursor: FailedWriteCursor,
     /// Whether the kernel has dropped stale pages for this open. The handle's first use confirms that.
     dropped: PagesDropped,
 }
@@ -33,6 +35,7 @@ pub struct FileHandle {
 impl FileHandle {
     fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
         let failure_cursor = FailureCursor::new(&file.state().failures);
+        let failed_write_cursor = file.state().failed_writes.cursor();
         FileHandle {
             file,
             append,
@@ -42,6 +45,7 @@ impl FileHandle {
             is_writable: AtomicBool::new(false),
             lost: LostFlag::default(),
             failure_cursor,
+            failed_write_cursor,
             dropped,
         }
     }
@@ -94,9 +98,15 @@ impl FileHandle {
         self.keeps_atime.store(true, Ordering::Relaxed);
     }
 
-    /// Fails with a write-back error that no write or fsync on this handle has reported yet.
+    /// Fails with an earlier error that this handle has yet to report.
     pub fn check_failures(&self) -> Result<(), FsError> {
-        self.failure_cursor.check(&mut self.file.state().failures)
+        let mut state = self.file.state();
+        self.failure_cursor.check(&mut state.failures)?;
+        // A failed write does not concern the programs that only read the file.
+        match self.is_writable.load(Ordering::Relaxed) {
+            true => state.failed_writes.check(&self.failed_write_cursor),
+            false => Ok(()),
+        }
     }
 }
 
@@ -138,9 +148,6 @@ impl Writer {
             state.writers -= u32::from(handle.is_writable.load(Ordering::Relaxed));
             if handle.write_access.get().is_some() && state.unsent_bytes() > 0 {
                 state.unsent_access = Some(self.context.client().write_access(handle.ino()));
-            }
-            if state.writers == 0 {
-                state.save = None;
             }
             state.is_clean()
         };

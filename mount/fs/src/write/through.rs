@@ -43,7 +43,9 @@ impl Writer {
             self.queue_write_through(file.ino, &mut state, offset, Bytes::copy_from_slice(data), through);
         }
         self.send_ready(file, true);
-        timeout.wait(reply).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
+        timeout.wait(reply).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))?;
+        self.match_failed_writes(&mut file.state(), Some(offset), data);
+        Ok(())
     }
 
     fn queue_write_through(&self, ino: Ino, state: &mut State, offset: u64, plain: Bytes, through: WriteThroughSender) {

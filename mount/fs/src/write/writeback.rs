@@ -146,7 +146,7 @@ impl Writer {
         state.end_span = end_span;
         state.dirty.write(at, data, appends);
         reservation.keep();
-        state.save.iter_mut().for_each(|hold| hold.release(data.len() as u64));
+        self.match_failed_writes(&mut state, (!appends).then_some(offset), data);
         // Release the buffer space and quota of overwritten dirty data.
         self.budget.release(before.0 + taken - state.dirty.buffer_cost());
         self.context.client().return_room(before.1 + data.len() - state.dirty.bytes());

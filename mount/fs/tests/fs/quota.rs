@@ -198,6 +198,7 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect("there is room again");
     let exists = other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect_err("is there");
     assert_eq!(i32::from(exists.errno()), libc::EEXIST, "what is there needs no room");
+    other.sync_all(Duration::from_secs(60)).await.expect("is acknowledged");
     assert_eq!(statfs(&one).await.inodes_used, 100);
     let third = cluster.fs().await;
     let (a, b) = (all_names(&third, a.ino).await.len(), all_names(&third, b.ino).await.len());

@@ -202,7 +202,7 @@ impl Machine {
         self.clients.sessions.notify_accessed(txn, id);
         tree::settle_usage(txn);
         txn.ctx.at = first;
-        self.clients.quotas.spend(&txn.ctx, &self.clients.sessions, id, request);
+        self.clients.quotas.spend(txn, &mut self.clients.sessions, id, request);
     }
 }
 

@@ -255,6 +255,14 @@ impl Sessions {
         }
     }
 
+    /// Whether a session has ended, or has not confirmed the recall of its reservation within `grace_ms`.
+    pub fn ignores_recall(&self, now: LogTime, id: SessionId, of: Resource, grace_ms: u64) -> bool {
+        let is_overdue = |pending: &PendingNotification| {
+            pending.body.push == Notification::GiveBack(of) && now >= pending.created.plus_ms(grace_ms)
+        };
+        self.state.live.get(&id).is_none_or(|session| session.pending.values().any(is_overdue))
+    }
+
     pub fn resend_notifications(&mut self, txn: &mut Transaction, id: SessionId, from: NotificationNo) {
         let now = txn.ctx.now;
         let Some(session) = self.state.live.get_mut(&id) else { return };

@@ -1,5 +1,6 @@
 //! Quotas and reservations of bytes and inodes.
 
+mod overshoot;
 mod xattrs;
 
 use super::*;

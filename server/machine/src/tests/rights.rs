@@ -443,8 +443,8 @@ fn home_and_share_use_one_quota() {
     world.call_with(writer, write(shared.file, 4, 42, 1), b"x").expect("fits");
     assert_eq!(reserved(&mut world, writer, 30), 30);
     assert_eq!(reserved(&mut world, &mut home, 99), 20);
-    assert_eq!(world.call_with(writer, write(shared.file, 46, 1, 1), b"x"), Err(Refusal::QuotaExceeded));
-    assert_eq!(world.call_with(&mut home, write(private.file, 4, 1, 1), b"x"), Err(Refusal::QuotaExceeded));
+    assert_eq!(world.call_with(writer, write(shared.file, 46, 51, 1), b"x"), Err(Refusal::QuotaExceeded));
+    assert_eq!(world.call_with(&mut home, write(private.file, 4, 51, 1), b"x"), Err(Refusal::QuotaExceeded));
     world.set_members(&mut home, &[]).expect("revokes");
     assert_eq!(reserved(&mut world, &mut home, 99), 50, "the former member's reservation is free");
     world.assert_consistent();

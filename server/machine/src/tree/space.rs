@@ -1,5 +1,6 @@
 //! Checks that a change fits its reservation, the quota and the disk.
 
+use super::overshoot;
 use crate::command::ClientRequest;
 use crate::features::Feature;
 use crate::history;
@@ -22,7 +23,7 @@ pub(super) fn check_space(
         Resource::Bytes => Bug::WriteBeyondQuota,
         Resource::Inodes => Bug::CreateBeyondQuota,
     };
-    if amount > own && !txn.ctx.allowance.unlimited[of] && !planted(beyond) {
+    if amount > own && amount > overshoot::unreserved_limit(txn, of) && !planted(beyond) {
         if txn.ctx.allowance.disk_full {
             return Err(Refusal::NoSpace);
         }
@@ -86,9 +87,10 @@ pub fn is_blocked_by_history(txn: &mut Transaction, of: Resource) -> bool {
     of == Resource::Bytes && history::history_pressure(txn) == HistoryPressure::WritesRefused
 }
 
-/// The part of the quota that is neither used nor reserved.
+/// The part of the quota that is neither used nor blocked by reservations.
 pub(super) fn free_quota(txn: &mut Transaction, of: Resource) -> u64 {
     let Some(row) = txn.rows.quota_row(txn.ctx.namespace) else { return u64::MAX };
-    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(txn.ctx.allowance.all[of]);
+    let blocked = |quota: u64| txn.ctx.allowance.all[of].saturating_sub(overshoot::max_overshoot(&txn.ctx, of, quota));
+    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(blocked(quota));
     row.quota[of].map_or(u64::MAX, left)
 }

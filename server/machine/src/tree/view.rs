@@ -1,5 +1,6 @@
 //! Serves metadata reads, each at its position in the log. They change nothing, so a resent read simply runs again.
 
+use crate::features::Feature;
 use crate::rows::{
     DirentRow, ExtentRow, Rows, Transaction, ValueRow, covering_lease, decode, dirent_key, extent_key, link_key,
     prefix_end, table, xattr_key,
@@ -281,12 +282,13 @@ fn xattrs(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
 
 fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
     let row = txn.rows.quota_row(txn.ctx.namespace).ok_or(Refusal::Stale)?;
+    // Reserved space counts as used only while it is unavailable to others.
+    let reserved = if txn.ctx.has(Feature::Overshoot) { Default::default() } else { txn.ctx.reserved() };
     Ok(Outcome::Statfs {
         bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
-        // Reserved space is unavailable, so it counts as used.
-        bytes_used: row.bytes_used.saturating_add(txn.ctx.reserved().bytes),
+        bytes_used: row.bytes_used.saturating_add(reserved.bytes),
         inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
-        inodes_used: row.inodes_used.saturating_add(txn.ctx.reserved().inodes),
+        inodes_used: row.inodes_used.saturating_add(reserved.inodes),
     })
 }
 

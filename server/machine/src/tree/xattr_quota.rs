@@ -3,7 +3,7 @@
 //! Attributes from before the upgrade are charged in bounded steps, in inode order. Until that ends, a cursor separates
 //! the inodes that count from those that do not yet.
 
-use super::{settle_usage, space};
+use super::{overshoot, settle_usage, space};
 use crate::features::Feature;
 use crate::rows::{InodeRow, Key, Transaction, inode_key, prefix_end, table, xattr_key};
 use proto::Ino;
@@ -47,7 +47,7 @@ pub fn xattr_cursor_key() -> Vec<u8> {
 /// Checks that the quota allows `bytes` more of attributes. It records any overdraft, so the change must not fail
 /// afterwards.
 pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
-    if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || txn.ctx.allowance.unlimited.bytes {
+    if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || bytes <= overshoot::unreserved_limit(txn, Resource::Bytes) {
         return Ok(());
     }
     if !txn.ctx.may_have_completed {

@@ -1,7 +1,9 @@
 //! Mounts that sleep or lose their connection.
 
 mod calls;
+mod failed_writes;
 mod locks;
+mod quota;
 mod reads;
 mod saves;
 

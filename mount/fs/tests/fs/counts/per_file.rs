@@ -173,6 +173,7 @@ async fn fallocate_never_shortens_what_another_mount_has_extended() {
     let (one, other, p) = (as_mount(cluster.fs().await), as_mount(cluster.fs().await), &wait_limit());
     let (ino, handle) = create(&one, mkdir(&one, ROOT, "dir").await, "file").await;
     one.fallocate(handle, 0, 10, FallocateHow::Extend, p).await.expect("extends");
+    settle(&one).await;
     let second = other.open(ino, false, p).await.expect("opens").handle;
     assert_eq!(other.getattr(ino, p).await.expect("is there").size, 10);
     other.write(second, 30, b"x", p).await.expect("writes");

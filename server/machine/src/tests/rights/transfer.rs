@@ -122,8 +122,11 @@ fn usage_and_reservations_move_only_if_the_share_fits() {
     to.used_elsewhere.bytes = 9913;
     transfer(&mut world, User::Owner, User::Stranger, to).expect("fits");
     assert_eq!(world.call(&mut home, Op::Session(reserve(99))), Ok(Outcome::Reserved { amount: 96, more: false }));
-    assert_eq!(world.call_with(writer, write(shared.file, 4, 7, 1), b"x"), Err(Refusal::QuotaExceeded));
-    world.call_with(writer, write(shared.file, 4, 6, 1), b"x").expect("fits");
+    let more = SessionOp::Reserve { of: Resource::Bytes, keep: 30, need: 7, extra: 0, part: true };
+    assert_eq!(world.call(writer, Op::Session(more)), Ok(Outcome::Reserved { amount: 6, more: false }));
+    assert_eq!(world.machine.activity().reserved_bytes, 96 + 30 + 6);
+    assert_eq!(world.call_with(writer, write(shared.file, 4, 37, 1), b"x"), Err(Refusal::QuotaExceeded));
+    world.call_with(writer, write(shared.file, 4, 36, 1), b"x").expect("fits");
     world.assert_consistent();
 }
 

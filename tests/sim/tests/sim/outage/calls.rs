@@ -133,6 +133,7 @@ fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
         let (laptop, desktop) = (script.mount_at(0, TRIP, |_| ()).await, script.mount(1, |_| ()).await);
         let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let Place { file, handle, .. } = prepare(fs, "save").await;
+        fs.wait_for_replies(p).await.expect("is acknowledged");
         let (watched, unset) = (desktop.fs.open(file, false, p).await.expect("opens").handle, SetAttr::default());
         for (text, pause, trips) in [("first", 1, 2), ("2nd", 0, 1), ("", 0, 1)] {
             fs.getattr(file, p).await.expect("exists");

@@ -1,229 +1,261 @@
-//! Runs every way of saving a file with an outage at every step. The file must keep its old or get its new content.
+//! Runs every way of saving a file with an outage at every step, with an ample quota and without one. The file must keep
+//! its old or get its new content, and the quota must make no difference.
 
 use super::*;
 use crate::side_by_side;
+use kfs_client::JournalConfig;
 use kfs_fs::{Fs, SetAttr};
-use kfs_sim::{FaultKind, Setup};
-use proto::message::{Quota, RenameHow, UserName};
+use kfs_sim::FaultKind;
+use proto::Name;
+use proto::message::{FallocateHow, Quota, Refusal, RenameHow, UserName, XattrHow};
 use std::sync::Mutex;
 
-const ROUND_TRIP: Duration = Duration::from_millis(40);
-const TIMEOUT: Duration = Duration::from_secs(3);
-const OUTAGE: Duration = Duration::from_secs(9);
-/// Longer than an unused reservation lasts.
-const IDLE: Duration = Duration::from_secs(2);
+pub(super) const ROUND_TRIP: Duration = Duration::from_millis(40);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const OUTAGE: Duration = Duration::from_secs(9);
+/// Longer than a reservation beyond the allowance lasts.
+pub(super) const IDLE: Duration = Duration::from_secs(2);
+const AMPLE: Quota = Quota { bytes: Some(100 << 30), inodes: Some(1 << 20) };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
     Open,
+    OpenToAppend,
     TruncateOnOpen,
     Ftruncate,
     Unlink,
     Create(&'static str),
     Rename(&'static str, &'static str),
+    Fallocate,
+    SetXattr,
     /// The program computes for a while, and then writes.
-    Write,
+    Write(&'static str),
+    /// Like `Write`, but the program ignores an error and checks only `close`, as stdio does.
+    BufferedWrite(&'static str),
+    /// Lets the server copy the file "source".
+    Copy,
     Close,
 }
 
 use Step::*;
 
-const SAVES: [(&str, &[Step]); 6] = [
-    ("shell", &[Open, TruncateOnOpen, Write, Close]),
-    ("ftruncate", &[Open, Ftruncate, Write, Close]),
-    ("tar", &[Unlink, Create("file"), Write, Close]),
-    ("vim", &[Rename("file", "file~"), Create("file"), Write, Close]),
-    ("rsync", &[Create("temp"), Write, Close, Rename("temp", "file")]),
-    ("early-rename", &[Create("temp"), Rename("temp", "file"), Write, Close]),
+const NEW: Step = Write("new");
+
+const SAVES: [(&str, &[Step]); 11] = [
+    ("shell", &[Open, TruncateOnOpen, NEW, Close]),
+    ("ftruncate", &[Open, Ftruncate, NEW, Close]),
+    ("tar", &[Unlink, Create("file"), NEW, Close]),
+    ("vim", &[Rename("file", "file~"), Create("file"), NEW, Close]),
+    ("rsync", &[Create("temp"), NEW, Close, Rename("temp", "file")]),
+    ("early-rename", &[Create("temp"), Rename("temp", "file"), NEW, Close]),
+    ("patch", &[Create("temp"), BufferedWrite("n"), BufferedWrite("ew"), Close, Rename("temp", "file")]),
+    ("browser", &[Create("temp"), Fallocate, NEW, SetXattr, Close, Rename("temp", "file")]),
+    ("cp", &[Create("temp"), Copy, Close, Rename("temp", "file")]),
+    ("overwrite", &[Open, NEW, Close]),
+    ("append", &[OpenToAppend, NEW, Close]),
 ];
 
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
-    setup: Setup,
     /// Kafka then stores requests that get no reply. Otherwise the link is cut.
     stops_server: bool,
     is_delegated: bool,
+    in_share: bool,
+}
+
+/// When the outage begins, relative to a step.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cut {
+    SecondBefore,
+    AtStart,
+    During,
+}
+
+/// What the program and the user see of one save.
+#[derive(Debug, PartialEq)]
+struct Outcome {
+    /// The errno of each step that ran, or 0.
+    results: Vec<i32>,
+    content: Option<Bytes>,
+    reports: Vec<String>,
 }
 
 #[test]
 fn an_outage_at_any_step_of_a_save_leaves_the_old_or_the_new_content() {
-    let scenarios = [
-        (Setup::Readme, false, true),
-        (Setup::Readme, true, true),
-        (Setup::Readme, false, false),
-        (Setup::Readme, true, false),
-        (Setup::Bare, true, true),
-    ];
+    let scenarios =
+        [(false, true, false), (true, true, false), (false, false, false), (true, false, false), (false, true, true)]
+            .map(|(stops_server, is_delegated, in_share)| Scenario { stops_server, is_delegated, in_share });
     let wrong = Mutex::new(Vec::new());
     side_by_side(scenarios.len() as u64, |number| {
-        let (setup, stops_server, is_delegated) = scenarios[number as usize];
-        let scenario = Scenario { setup, stops_server, is_delegated };
-        Script::run_with(scenario.setup, MACHINE_VERSION, async |script| {
-            let mounts = [script.mount_at(0, ROUND_TRIP, |_| ()).await, script.mount(1, |_| ()).await];
-            for (name, steps) in SAVES {
-                for cut in (0..steps.len()).flat_map(|step| [(step, Duration::ZERO), (step, ROUND_TRIP * 3 / 4)]) {
-                    let found = scenario.run(script, &mounts, (name, steps), cut).await;
-                    wrong.lock().unwrap().extend(found.map(|found| format!("{scenario:?}, {name}, {cut:?}: {found}")));
-                }
+        let scenario = scenarios[number as usize];
+        let [with, without] = [AMPLE, Quota::default()].map(|quota| scenario.run_all(quota));
+        for ((name, steps, with), (.., without)) in with.into_iter().zip(without) {
+            if with != without || !scenario.is_right(&name, steps, &with) {
+                let found = format!("{scenario:?}, {name}:\n  with a quota {with:?}\n  without one {without:?}");
+                wrong.lock().unwrap().push(found);
             }
-        });
+        }
     });
     let wrong = wrong.into_inner().unwrap();
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-#[test]
-fn removing_many_files_waits_once_even_at_the_quota() {
-    const FILES: usize = 100;
-    for quota in [100 << 30, (FILES * "old".len()) as u64] {
-        Script::run(MACHINE_VERSION, async |script| {
-            let laptop = script.mount_at(0, ROUND_TRIP, |_| ()).await;
-            let (fs, p) = (&laptop.fs, &wait_limit());
-            let user = UserName::new(&fs.client().status().user).expect("a name");
-            script.admin().await.user_quota(&user, |old| Quota { bytes: Some(quota), ..old }).await.expect("sets");
-            let dir = fs.mkdir(USER, ROOT, b"tree", 0o755, p).await.expect("creates").ino;
-            for number in 0..FILES {
-                fs.release(File::create(&laptop, dir, &number.to_string()).await.handle).expect("closes");
-            }
-            sleep(IDLE).await;
-            let before = fs.client().status().counters.waits;
-            for number in 0..FILES {
-                fs.unlink(dir, number.to_string().as_bytes(), p).await.expect("removes");
-            }
-            assert_eq!(fs.client().status().counters.waits - before, 1, "with a quota of {quota}");
-        });
-    }
-}
-
-#[test]
-fn the_replay_of_a_killed_mounts_copy_uses_its_reservation() {
-    Script::run(MACHINE_VERSION, async |script| {
-        let (laptop, p) = (script.mount(0, |_| ()).await, &wait_limit());
-        let source = File::create(&laptop, ROOT, "source").await.handle;
-        let create = async |name: &str| {
-            let created = laptop.fs.create(USER, ROOT, name.as_bytes(), 0o644, CreateHow::default(), p).await;
-            created.expect("creates").1.handle
-        };
-        let (first, second) = (create("first").await, create("second").await);
-        laptop.fs.copy_range((source, 0), (first, 0), 1 << 30, p).await.expect("copies");
-        laptop.fs.wait_for_replies(p).await.expect("is acknowledged");
-        laptop.disconnect(OUTAGE);
-        assert_eq!(laptop.fs.copy_range((source, 0), (second, 0), 1 << 30, p).await.expect("completes locally"), 3);
-        let user = UserName::new(&laptop.fs.client().status().user).expect("a name");
-        laptop.kill();
-        script.admin().await.user_quota(&user, |old| Quota { bytes: Some(1), ..old }).await.expect("sets");
-        drop(laptop);
-        let laptop = script.mount(0, |_| ()).await;
-        assert_eq!(File::open(&laptop, "second").await.read().await.expect("reads"), "old");
-    });
-}
-
-#[test]
-fn quota_that_is_kept_for_a_save_counts_as_free_and_goes_to_another_writer() {
-    with_laptop(async |script, laptop| {
-        let (fs, p) = (&laptop.fs, &wait_limit());
-        let user = UserName::new(&fs.client().status().user).expect("a name");
-        script.admin().await.user_quota(&user, |old| Quota { bytes: Some(1000), ..old }).await.expect("sets");
-        let _open = File::create(&laptop, ROOT, "file").await;
-        let ino = fs.lookup(ROOT, b"file", p).await.expect("exists").ino;
-        fs.truncate_on_open(ino, SetAttr::default(), p).await.expect("truncates");
-        sleep(IDLE).await;
-        assert_eq!(fs.statfs(p).await.expect("reports").bytes_used, 0);
-        assert!(fs.client().free_unheld() > 0, "statfs has returned the reservation");
-        let desktop = script.mount(1, |_| ()).await;
-        let other = File::create(&desktop, ROOT, "other").await;
-        assert_eq!(desktop.fs.write(other.handle, 3, &[7; 997], p).await.expect("fits"), 997);
-    });
-}
-
 impl Scenario {
-    /// Begins an outage `delay` after the start of step `cut`. Returns the violation, if any.
+    fn run_all(self, quota: Quota) -> Vec<(String, &'static [Step], Outcome)> {
+        Script::run(MACHINE_VERSION, async |script| {
+            let user = UserName::new(&script.mount(2, |_| ()).await.fs.client().status().user).expect("a name");
+            script.admin().await.user_quota(&user, |_| quota).await.expect("sets");
+            let mounts = [self.mount(script, 0, ROUND_TRIP).await, self.mount(script, 1, Duration::ZERO).await];
+            let mut outcomes = Vec::new();
+            for (name, steps) in SAVES {
+                for step in 0..steps.len() {
+                    for cut in [Cut::SecondBefore, Cut::AtStart, Cut::During] {
+                        let name = format!("{name}-{step}-{cut:?}");
+                        let outcome = self.run(script, &mounts, (&name, steps), (step, cut)).await;
+                        outcomes.push((name, steps, outcome));
+                    }
+                }
+            }
+            outcomes
+        })
+    }
+
+    async fn mount(self, script: &Script, number: u32, distance: Duration) -> Mount {
+        let mut mount = script.mount_at(number, distance, |_| ()).await;
+        if self.in_share {
+            let home = mount.fs.client();
+            let share = match home.shares().await.expect("lists").pop() {
+                Some(share) => share.namespace,
+                None => home.create_share(&Name::new(b"team").unwrap(), home.root()).await.expect("shares").namespace,
+            };
+            let journal = JournalConfig { dir: script.journal_dir(10 + number), max_bytes: 16 << 20, leaves_bytes: 0 };
+            mount.enter_share(share, Some(journal)).await;
+        }
+        mount
+    }
+
     async fn run(
         self,
         script: &mut Script,
         [laptop, desktop]: &[Mount; 2],
         (name, steps): (&str, &[Step]),
-        (cut, delay): (usize, Duration),
-    ) -> Option<String> {
-        let (fs, name) = (&laptop.fs, format!("{name}-{cut}-{}", delay.as_millis()));
+        (cut_step, cut): (usize, Cut),
+    ) -> Outcome {
+        let fs = &laptop.fs;
         let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, &wait_limit()).await.expect("creates").ino;
         fs.release(File::create(laptop, dir, "file").await.handle).expect("closes");
+        let source = File::create(laptop, dir, "source").await;
+        source.save("new").await.expect("writes");
         if !self.is_delegated {
             content(&desktop.fs, dir).await;
         }
         content(fs, dir).await;
         sleep(IDLE).await;
 
-        let (mut handle, mut done, mut end) = (None, 0, Instant::now());
-        while let Some(step) = steps.get(done) {
-            if *step == Write {
+        let mut program = Program { fs, dir, source: source.handle, handle: None, offset: 0 };
+        let mut results = Vec::new();
+        let mut end = Instant::now();
+        for (number, step) in steps.iter().enumerate() {
+            if matches!(step, Write(_) | BufferedWrite(_)) {
                 sleep(IDLE).await;
             }
+            let cut = (number == cut_step).then_some(cut);
             let outage = async {
-                if done == cut {
-                    if !delay.is_zero() {
-                        sleep(delay).await;
-                    }
-                    end = Instant::now() + OUTAGE;
-                    match self.stops_server {
-                        true => script.fault(&FaultKind::ServerCrash { for_ms: 0 }),
-                        false => laptop.disconnect(OUTAGE),
-                    }
+                let Some(cut) = cut else { return };
+                if cut == Cut::During {
+                    sleep(ROUND_TRIP * 3 / 4).await;
+                }
+                end = Instant::now() + OUTAGE;
+                match self.stops_server {
+                    true => script.fault(&FaultKind::ServerCrash { for_ms: 0 }),
+                    false => laptop.disconnect(OUTAGE),
                 }
             };
-            if tokio::join!(biased; outage, perform(fs, dir, *step, &mut handle)).1.is_err() {
+            let call = async {
+                if cut == Some(Cut::SecondBefore) {
+                    sleep(Duration::from_secs(1)).await;
+                }
+                program.perform(*step).await
+            };
+            let result = tokio::join!(biased; outage, call).1;
+            results.push(result.as_ref().map_or_else(|error| error.errno().into(), |()| 0));
+            if result.is_err() && !matches!(step, BufferedWrite(_)) {
                 break;
             }
-            done += 1;
         }
-        handle.inspect(|handle| fs.release(*handle).expect("closes"));
+        program.handle.into_iter().chain([source.handle]).for_each(|handle| fs.release(handle).expect("closes"));
         tokio::time::sleep_until(end).await;
         if self.stops_server {
             script.recover().await;
         }
         fs.wait_for_replies(&wait_limit()).await.expect("no accepted write fails");
 
-        let found = content(&desktop.fs, dir).await;
+        let content = content(&desktop.fs, dir).await;
         let mut reports = fs.losses().take_unreported();
-        let has_loss = !reports.is_empty();
-        reports.extend(fs.client().failed_calls());
-        let is_right = match found.as_deref() {
-            Some(b"new") => !has_loss,
+        reports.extend(fs.client().failed_calls().into_iter().filter(|line| line.contains(name)));
+        Outcome { results, content, reports }
+    }
+
+    fn is_right(self, name: &str, steps: &[Step], Outcome { results, content, reports }: &Outcome) -> bool {
+        let has_loss = reports.iter().any(|line| line.contains("kfs versions") || line.contains("could not be saved"));
+        let done = results.iter().take_while(|errno| **errno == 0).count();
+        let new: &[u8] = if steps[0] == OpenToAppend { b"oldnew" } else { b"new" };
+        match content.as_deref() {
+            Some(content) if content == new => !has_loss,
             // An accepted write arrives even if the close fails.
             Some(b"old") => !has_loss && steps[done..].iter().any(|step| *step != Close),
             // A name changes in two round trips without a delegation, and the outage can come between them.
-            _ => !self.is_delegated && steps[0] != Open && reports.iter().any(|line| line.contains(&name)),
-        };
-        (!is_right).then(|| format!("{done} steps succeeded and left {found:?}; reported: {reports:?}"))
+            _ => !self.is_delegated && steps[0] != Open && reports.iter().any(|line| line.contains(name)),
+        }
     }
 }
 
-async fn perform(fs: &Fs, dir: u64, step: Step, handle: &mut Option<u64>) -> Result<(), FsError> {
-    let p = &WaitLimit::within(TIMEOUT);
-    let file = || fs.last_known(dir, b"file").expect("was looked up").ino;
-    match step {
-        Open => *handle = Some(fs.open(file(), false, p).await?.handle),
-        TruncateOnOpen => _ = fs.truncate_on_open(file(), SetAttr::default(), p).await?,
-        Ftruncate => _ = fs.setattr(file(), SetAttr { size: Some(0), ..SetAttr::default() }, p).await?,
-        Unlink => fs.unlink(dir, b"file", p).await?,
-        Create(name) => {
-            // The kernel looks the name up first.
-            if let Err(error) = fs.lookup(dir, name.as_bytes(), p).await
-                && !error.is(proto::message::Refusal::NotFound)
-            {
-                return Err(error);
+struct Program<'a> {
+    fs: &'a Fs,
+    dir: u64,
+    source: u64,
+    handle: Option<u64>,
+    /// As in the kernel, a failed write does not advance this.
+    offset: u64,
+}
+
+impl Program<'_> {
+    async fn perform(&mut self, step: Step) -> Result<(), FsError> {
+        let Program { fs, dir, handle, .. } = *self;
+        let p = &WaitLimit::within(TIMEOUT);
+        let ino = |name: &str| fs.last_known(dir, name.as_bytes()).expect("was looked up").ino;
+        let open = || handle.expect("is open");
+        match step {
+            Open | OpenToAppend => self.handle = Some(fs.open(ino("file"), step == OpenToAppend, p).await?.handle),
+            TruncateOnOpen => _ = fs.truncate_on_open(ino("file"), SetAttr::default(), p).await?,
+            Ftruncate => _ = fs.setattr(ino("file"), SetAttr { size: Some(0), ..SetAttr::default() }, p).await?,
+            Unlink => fs.unlink(dir, b"file", p).await?,
+            Create(name) => {
+                // The kernel looks the name up first.
+                if let Err(error) = fs.lookup(dir, name.as_bytes(), p).await
+                    && !error.is(Refusal::NotFound)
+                {
+                    return Err(error);
+                }
+                self.handle =
+                    Some(fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await?.1.handle)
             }
-            *handle = Some(fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await?.1.handle)
+            Rename(from, to) => fs.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, p).await?,
+            Fallocate => fs.fallocate(open(), 0, 3, FallocateHow::Extend, p).await?,
+            SetXattr => fs.setxattr(ino("temp"), b"user.origin", b"web", XattrHow::Set, p).await?,
+            Write(text) | BufferedWrite(text) => {
+                self.offset += u64::from(fs.write(open(), self.offset, text.as_bytes(), p).await?)
+            }
+            Copy => _ = fs.copy_range((self.source, 0), (open(), 0), 1 << 30, p).await?,
+            Close => {
+                fs.flush(open(), p).await?;
+                fs.release(open())?;
+                self.handle = None;
+            }
         }
-        Rename(from, to) => fs.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, p).await?,
-        Write => _ = fs.write(handle.expect("is open"), 0, b"new", p).await?,
-        Close => {
-            fs.flush(handle.expect("is open"), p).await?;
-            fs.release(handle.take().expect("is open"))?;
-        }
+        self.handle.inspect(|handle| fs.note_access_mode(*handle, libc::O_WRONLY));
+        Ok(())
     }
-    handle.inspect(|handle| fs.note_access_mode(*handle, libc::O_WRONLY));
-    Ok(())
 }
 
 /// `None` if the file does not exist.
