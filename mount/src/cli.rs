@@ -6,14 +6,17 @@ mod bench;
 mod compare;
 mod connection;
 mod copy;
+mod displaced;
 mod doctor;
 mod edit;
 mod failure;
+mod filter_flags;
 mod find;
 mod flush;
 mod help;
 mod history;
 mod list;
+mod other_tools;
 mod own_files;
 mod python;
 mod read;
@@ -30,7 +33,6 @@ mod transfer_flags;
 mod warm;
 mod watch;
 
-use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::with_remote;
 use read::WithAt;
@@ -115,7 +117,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     if let Some(code) = python::run_if_requested(&args) {
         return code;
     }
-    let args = match parse(args).map_err(with_advice) {
+    let args = match parse(args) {
         Ok(args) => args,
         Err(error) => {
             // A closed stdout is not an error.
@@ -168,7 +170,8 @@ fn long_help_flag() -> Arg {
 }
 
 fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
-    let matches = command().try_get_matches_from(find::with_long_flags(words))?;
+    let words = find::with_long_flags(words);
+    let matches = command().try_get_matches_from(&words).map_err(|error| other_tools::explain(error, &words))?;
     failure::choose_format(&matches);
     let args = Args::from_arg_matches(&matches)?;
     let name = match &args.command {
@@ -177,14 +180,4 @@ fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
         _ => return Ok(args),
     };
     parse(["kfs", name, "--help"].map(OsString::from).into())
-}
-
-/// Explains how to mount if the unknown command is `mount` or `umount`. clap itself would suggest `logout`.
-fn with_advice(error: clap::Error) -> clap::Error {
-    match error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).as_deref() {
-        Some(name @ ("mount" | "umount" | "unmount")) => {
-            Args::command().error(ErrorKind::InvalidSubcommand, format!("kfs has no command '{name}'. {MOUNT_HELP}"))
-        }
-        _ => error,
-    }
 }

@@ -1,6 +1,7 @@
 //! The public handle: blocking calls by path, over the engines behind the `kfs` commands.
 
 mod connection;
+mod displaced;
 mod error;
 mod exit;
 mod file;
@@ -22,6 +23,7 @@ pub(crate) use writer::Intent;
 pub use writer::Writer;
 
 use connection::Connection;
+use displaced::NewPaths;
 use indicatif::ProgressBar;
 use kfs_client::connect::Access;
 use kfs_engines::history::when::Moment;
@@ -52,26 +54,35 @@ use std::time::SystemTime;
 /// All calls block, so they panic in an async Tokio task. Use `spawn_blocking` there.
 pub struct Kfs {
     connection: Arc<Connection>,
+    new_paths: NewPaths,
 }
 
 impl Kfs {
     /// Logs in like the `kfs` command, but never prompts. `Access::default()` uses the environment, the configuration
     /// file and the login that `kfs login` saved.
     pub fn connect(access: &Access) -> Result<Kfs> {
-        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::Many)?) })
+        Ok(Kfs {
+            connection: Arc::new(Connection::open(access, connection::Handles::Many)?),
+            new_paths: NewPaths::default(),
+        })
     }
 
     /// Like [`Kfs::connect`], for a `kfs` process that has no other handle.
     pub(crate) fn connect_only_handle(access: &Access) -> Result<Kfs> {
-        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::One)?) })
+        Ok(Kfs {
+            connection: Arc::new(Connection::open(access, connection::Handles::One)?),
+            new_paths: NewPaths::default(),
+        })
     }
 
     /// Logs out, which fails open readers and writers. Reports a change that Kafka has acknowledged and then lost.
+    /// Like `kfs flush`, it also fails if this handle has put a private directory in the place of a share.
     ///
     /// Dropping the handle and all its streams logs out too. Do either before the process exits: the exit waits up to
     /// 2 s for Kafka's threads, and one that still runs then can crash it.
     pub fn close(self) -> Result<()> {
-        self.log_out()
+        let shared = self.new_paths.check(&self.connection);
+        self.log_out().and(shared)
     }
 
     /// Describes a file or directory.
@@ -88,6 +99,12 @@ impl Kfs {
     /// its entries. The walk enters shares, but follows no other symlink.
     pub fn walk(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
         self.view(None).walk(path, max_depth)
+    }
+
+    /// Like [`Kfs::walk`], but continues past a directory that it cannot list, such as a share that is locked. That
+    /// directory appears a second time, with its error. An outage fails the whole call.
+    pub fn walk_all(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Result<Metadata>)>> {
+        self.view(None).walk_all(path, max_depth)
     }
 
     /// Opens a file for reading ranges.
@@ -134,6 +151,7 @@ impl Kfs {
 
     /// Creates a directory and its missing parents. It may exist already.
     pub fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
+        self.new_paths.add(path.as_ref());
         self.create_dir_with(path.as_ref(), 0o777)
     }
 
@@ -155,6 +173,7 @@ impl Kfs {
     /// Renames atomically, and replaces a file or an empty directory at `to`, like [`std::fs::rename`].
     pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
         let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
+        self.new_paths.add(to.as_ref());
         let both = format!("cannot rename {} to {}", shown(from), shown(to));
         self.connection.run(both.as_ref(), async |home| {
             let (source, target) = tokio::try_join!(home.enter_parent(from), home.enter(to))?;

@@ -258,6 +258,11 @@ pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
+/// Reads through the login of a mount or sync.
+pub async fn borrow_login(stream: UnixStream, machine_version: u32) -> Result<Tree> {
+    relayed(stream, machine_version, Intent::Read, None).await
+}
+
 async fn relayed(stream: UnixStream, machine_version: u32, intent: Intent, timeout: Option<Duration>) -> Result<Tree> {
     let relay = Relay::start(stream, machine_version, timeout)?;
     // A change is planned in its own session, where a lookup recalls what the mount has not sent yet.

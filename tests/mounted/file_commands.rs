@@ -51,7 +51,7 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         echo x > d/a.txt; seq 1000 > d/sub/deep/f; echo one > d/team/plan; kfs snapshot create s
         kfs share d/team globmember; echo odd > d/team/$'\xff'.csv
         is 'a b l odd one' k cat '/d/*.csv' '/d/[ab].txt' '/d/*/*.csv' '/Shared/*/*/plan'
-        fails '^a$' k cat /d/sub /d/a.csv; fails 'no patterns' login env -C $PWD/d kfs rm -f '*.csv'
+        fails '^a$' k cat /d/sub /d/a.csv; fails 'only with --glob' login env -C $PWD/d kfs rm -f '*.csv'
         fails 'no such file' k cat '/d/*.pdf'; k get '/d/*.csv' down/; is 'a.csv b.csv' ls -A $T/down
         is '/d/a.csv /d/a.txt /d/sub: deep' k ls -a '/d/a*' /d/sub
         is '/d/sub: deep /d/sub/deep: f /d/team: plan \xff.csv' k ls -R '/d/*/'
@@ -59,7 +59,7 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         k ls -lh /d/sub/deep | grep '3.80 KiB'; kfs ls -h | grep Usage; kfs du -h | grep Usage
         k du -hd 1 /d > $T/du; is '/d/sub /d' cut -d: -f2 <(tr -d ' ' < $T/du)
         grep '3.80 KiB in 1 files and 2 directories: /d/sub' $T/du
-        fails 'no patterns' k rm -f '/d/*.csv'; fails 'needs a remote path' k rm -f $PWD/d/a.csv
+        fails 'only with --glob' k rm -f '/d/*.csv'; fails 'needs a remote path' k rm -f $PWD/d/a.csv
         fails 'is a directory' k rm -f /d; k rm -rf /absent/x /d/b.csv '/d/[ab].txt'
         is 'a b l' kfs cat --at s 'd/*.csv' 'd/[ab].txt'; is one kfs cat --at s 'd/team/p*'
         is b.csv kfs ls --deleted 'd/*.csv'; kfs versions 'd/a.*' | grep -x /d/a.txt:

@@ -18,6 +18,7 @@ mod crash;
 mod dev;
 mod differential;
 mod disk_full;
+mod displaced;
 mod distant;
 mod doctor;
 mod epoch;

@@ -12,13 +12,14 @@ mod path;
 mod pipeline;
 pub mod place;
 pub mod relay;
+mod remove;
 pub mod session;
 mod tree;
 mod usage;
 mod walk;
 
 pub use edit::umask;
-pub use entry::{Entry, MAX_LINKS};
+pub use entry::{Child, Entry, MAX_LINKS};
 pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
@@ -28,6 +29,7 @@ pub use path::{
     moved_name, names, path_of,
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
+pub use remove::{Removal, Removed, Selection};
 pub(crate) use tree::ExtentPage;
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::Usage;

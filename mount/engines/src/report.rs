@@ -2,9 +2,10 @@
 
 use crate::remote::is_connection_failure;
 use anyhow::{Error, Result};
+use futures_util::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use proto::print::PrintError;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 pub trait Reporter: Send + Sync {
     /// One line for the user, with names already escaped.
@@ -13,6 +14,12 @@ pub trait Reporter: Send + Sync {
     /// One path has failed, and the command continues.
     fn failure(&self, error: &Error) {
         self.notice(format!("{error:#}"));
+    }
+
+    /// Announces a loss that the user may not expect. Returns false if the user declines it.
+    fn confirm(&self, loss: String) -> BoxFuture<'_, Result<bool>> {
+        self.notice(format!("warning: {loss}"));
+        Box::pin(std::future::ready(Ok(true)))
     }
 
     /// A counter that the engine advances, and drops when the work ends.
@@ -39,15 +46,21 @@ impl Work {
     }
 }
 
+/// The context of a failure whose source was removed after it was listed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} has vanished")]
+pub struct Vanished(pub String);
+
 /// Lets a command continue after a path has failed. The last failure becomes its result, and the others are reported.
 pub struct Failures<'a> {
     reporter: &'a dyn Reporter,
     last: RefCell<Option<Error>>,
+    is_serious: Cell<bool>,
 }
 
 impl<'a> Failures<'a> {
     pub fn new(reporter: &'a dyn Reporter) -> Failures<'a> {
-        Failures { reporter, last: RefCell::default() }
+        Failures { reporter, last: RefCell::default(), is_serious: Cell::new(false) }
     }
 
     /// Notes the result for one path. Fails only if the connection or the output has failed, which ends the command.
@@ -61,11 +74,13 @@ impl<'a> Failures<'a> {
     }
 
     pub fn add(&self, error: Error) {
+        self.is_serious.update(|is_serious| is_serious || !error.is::<Vanished>());
         self.last.replace(Some(error)).iter().for_each(|earlier| self.reporter.failure(earlier));
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.last.borrow().is_none()
+    /// Whether a path has failed that has not just [`Vanished`].
+    pub fn is_serious(&self) -> bool {
+        self.is_serious.get()
     }
 
     pub fn finish(&self) -> Result<()> {

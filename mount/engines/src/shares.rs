@@ -4,6 +4,7 @@ mod inventory;
 pub mod members;
 mod mirror;
 mod pins;
+pub mod places;
 mod primary;
 mod privacy;
 mod relocate;

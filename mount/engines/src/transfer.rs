@@ -11,8 +11,10 @@ pub mod download;
 pub mod exclude;
 pub mod extents;
 mod file_list;
+mod filter;
 pub mod flow;
 mod get;
+pub mod mass_deletion;
 mod mirror;
 pub mod own_files;
 pub mod partial;
@@ -26,6 +28,7 @@ mod unfinished;
 pub mod upload;
 
 pub use file_list::FileList;
+pub use filter::Filter;
 pub use get::{get, get_one};
 pub use put::{UnreadableSource, Uploaders, put, put_one};
 pub use stream::{is_standard_input, write_content, write_entry, write_range};
@@ -38,11 +41,11 @@ use kfs_sys::text::shown;
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Refusal};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The name of standard input and output.
@@ -55,20 +58,24 @@ const PARTIAL_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Copy, Default)]
 pub struct Options<'a> {
     pub recursive: bool,
-    /// Keep modification times.
+    /// Keep modification times. With `update` or `delete`, also change modes.
     pub preserve: bool,
     /// Skip files that exist at the target.
     pub no_clobber: bool,
     /// Skip files whose content equals the target's.
     pub update: bool,
+    /// Skip files whose target has a later mtime.
+    pub keep_newer: bool,
     pub target: TargetMode,
     /// Copy what symlinks lead to.
     pub dereference: bool,
     /// Delete what the source's directories lack from their targets.
     pub delete: bool,
+    /// Delete nothing if more files than this would go.
+    pub max_delete: Option<u64>,
     /// Change nothing, but report what would change.
     pub dry_run: bool,
-    pub exclude: &'a [exclude::Pattern],
+    pub filter: Option<&'a Filter>,
     /// Copy only these paths below the source.
     pub files_from: Option<&'a FileList>,
     pub on_change: Option<&'a dyn Fn(Change<'_>)>,
@@ -105,6 +112,12 @@ pub struct Totals {
     pub bytes: Cell<u64>,
     /// Files that were left as they are at the target.
     pub skipped: Cell<u64>,
+    /// Those of `files` that have replaced another.
+    pub replaced: Cell<u64>,
+    /// The files that a mirror has deleted.
+    pub deleted: Cell<u64>,
+    /// The target of each source that the command names.
+    pub targets: RefCell<Vec<PathBuf>>,
 }
 
 impl Options<'_> {
@@ -117,6 +130,7 @@ impl Options<'_> {
         self.report(if has_replaced { Action::Replace } else { Action::Create }, target, false);
         if let Some(totals) = self.totals {
             totals.files.update(|files| files + 1);
+            totals.replaced.update(|files| files + u64::from(has_replaced));
             totals.bytes.update(|bytes| bytes.saturating_add(size));
         }
     }
@@ -127,9 +141,26 @@ impl Options<'_> {
     }
 
     fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        let is_match = self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir));
+        let is_match = self.filter.is_some_and(|filter| filter.excludes(source, path, is_dir));
         let below = path.strip_prefix(source).unwrap_or(path);
         self.files_from.is_some_and(|list| !list.visit(below, is_dir, is_match)) || is_match
+    }
+
+    /// Whether the filter selects a file that is not excluded.
+    fn picks(&self, source: &Path, path: &Path, size: u64, mtime: Time) -> bool {
+        self.filter.is_none_or(|filter| filter.picks(source, path, size, mtime))
+    }
+
+    /// The mode that `-p` gives an existing target, if that differs from `old`.
+    ///
+    /// Only `--delete` makes the target an exact copy, which may open it to more users. It never does that to a top
+    /// directory, which may be what keeps the tree private.
+    fn carried_mode(&self, old: u32, source: u32, is_top_dir: bool) -> Option<u32> {
+        let executable_by_readers = (old & 0o044) >> 2;
+        let allowed = if self.delete && !is_top_dir { 0o777 } else { 0o700 | old | executable_by_readers };
+        let mode = (old & 0o7000) | (source & allowed & 0o777);
+        let is_mirror = self.preserve && (self.update || self.delete);
+        (is_mirror && !self.dry_run && mode != old & 0o7777).then_some(mode)
     }
 
     /// Whether to skip one of `count` sources. The patterns for a single directory are meant for its contents.

@@ -2,13 +2,13 @@
 
 use super::connection::{check_paths, with_uploads};
 use super::failure::Differences;
+use super::filter_flags::FilterFlags;
 use super::list::with_path;
 use super::own_files;
 use super::terminal::Terminal;
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, ensure};
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::transfer::exclude::Pattern;
 use kfs_engines::transfer::{self, Action, Change, Options, TargetMode};
 use kfs_sys::text::shown;
 use proto::outln;
@@ -26,9 +26,6 @@ pub(super) struct CompareArgs {
     /// Compare what local symlinks lead to, instead of the links.
     #[arg(short = 'L', long)]
     dereference: bool,
-    /// Skip files and directories that match, on both sides. Can be repeated.
-    #[arg(long, value_name = "GLOB")]
-    exclude: Vec<Pattern>,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -36,6 +33,8 @@ pub(super) struct CompareArgs {
     local: PathBuf,
     /// The remote file or directory.
     remote: OsString,
+    #[command(flatten)]
+    filter: FilterFlags,
 }
 
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
@@ -46,7 +45,11 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         shown(&args.local)
     );
     let (own_files, found) = (own_files::list(Some(&config)), RefCell::new(BTreeMap::new()));
-    let note = |Change { action, path, .. }: Change<'_>| {
+    let filter = args.filter.read()?;
+    let note = |Change { action, path, is_dir }: Change<'_>| {
+        if is_dir && action != Action::Replace && filter.picks_files() {
+            return;
+        }
         let below = path.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
         found.borrow_mut().insert(below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned(), action);
     };
@@ -57,7 +60,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         dry_run: true,
         target: if is_dir { TargetMode::Exact } else { TargetMode::Auto },
         dereference: args.dereference,
-        exclude: &args.exclude,
+        filter: Some(&filter),
         own_files: Some(&own_files),
         on_change: Some(&note),
         ..Options::default()

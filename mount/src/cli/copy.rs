@@ -4,7 +4,7 @@ use super::connection::{check_paths, with_uploads};
 use super::read::WithAt;
 use super::terminal::Terminal;
 use super::transfer::looks_like_address;
-use super::transfer_flags::CopyFlags;
+use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, ensure};
 use kfs_client::connect::{Access, load_config};
@@ -48,7 +48,7 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
             copier.is_before_sharing = is_before_sharing;
             copier.run(&from, &matches, to).await
         };
-        args.flags.run(copy).await
+        args.flags.run(Transfer::Copy(home), copy).await
     })
     .map_err(|error| explain_missing(error, &paths))
 }

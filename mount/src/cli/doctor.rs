@@ -4,6 +4,9 @@ use crate::program::journal_dir;
 use indicatif::BinaryBytes;
 use kfs_client::connect::{Access, Login};
 use kfs_client::{Client, ConnectError, JournalConfig};
+use kfs_engines::remote::Tree;
+use kfs_engines::remote::session::Session;
+use kfs_engines::shares::places::{self, Place};
 use kfs_sys::attach;
 use kfs_sys::text::{quoted, shown};
 use proto::config::Config;
@@ -114,18 +117,23 @@ fn cluster(config: &Config, report: &mut Report) {
         }
         result => {
             report.ok("server", "the active server replies");
-            if report.require("credential", result, FIX_CREDENTIAL).is_some() {
+            if let Some(displaced) = report.require("credential", result, FIX_CREDENTIAL) {
                 report.ok("credential", format!("logged in as {user}"));
+                displaced.iter().for_each(|place| report.warning("shares", place.problem(), place.remedy()));
             }
         }
     }
 }
 
-fn log_in(login: Login) -> anyhow::Result<()> {
+/// Returns the private directories in the places of shares.
+fn log_in(login: Login) -> anyhow::Result<Vec<Place>> {
     let config = login.connect()?;
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
-        Client::connect_with_state(config, journal_dir()).await?.close().await;
-        Ok(())
+        let client = Client::connect_with_state(config, journal_dir()).await?;
+        let home = Tree::live(Session::Direct(client.clone()), client.root());
+        let displaced = places::displaced(&home).await.unwrap_or_default();
+        home.close().await;
+        Ok(displaced)
     })
 }
 

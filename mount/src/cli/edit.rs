@@ -1,18 +1,20 @@
 //! `kfs mkdir` and `kfs mv`.
 
 use super::connection::with_paths;
+use super::displaced;
 use super::failure::Usage;
+use super::remove::suggest_glob;
 use super::terminal::Terminal;
 use crate::location::spelling::Intent;
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_client::connect::Access;
-use kfs_engines::remote::{no_directory, umask};
+use kfs_engines::remote::{Pattern, RemoteError, Tree, no_directory, umask};
 use kfs_engines::report::Failures;
 use kfs_sys::text::shown;
 use proto::message::FileKind;
-use std::collections::BTreeSet;
-use std::ffi::OsString;
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
 pub(super) struct MkdirArgs {
@@ -33,6 +35,9 @@ pub(super) struct MvArgs {
     /// Move all paths into DIR, which is created if it is missing.
     #[arg(short, long, value_name = "DIR")]
     target_directory: Option<OsString>,
+    /// Expand * ? [ and { in the sources. Quote them.
+    #[arg(long)]
+    glob: bool,
     /// Remote paths to move, then a new name or a directory to move them into.
     #[arg(required = true)]
     paths: Vec<OsString>,
@@ -42,10 +47,14 @@ pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
     let terminal = Terminal::default();
     with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
         let failures = Failures::new(&terminal);
-        for path in &args.paths {
-            failures.check(remote.mkdir(path, args.parents, 0o777 & !umask()).await)?;
-        }
-        failures.finish()
+        let create = async {
+            for path in &args.paths {
+                failures.check(remote.mkdir(path, args.parents, 0o777 & !umask()).await)?;
+            }
+            failures.finish().map(|()| args.paths.iter().map(PathBuf::from).collect())
+        };
+        // Only a warning, so that a script still writes its files. The command that does so fails.
+        displaced::during(remote, create).await.map(|displaced| displaced::warn(&displaced))
     })
 }
 
@@ -57,16 +66,31 @@ pub(super) fn mv(args: &MvArgs) -> Result<()> {
         if args.target_directory.is_some() {
             remote.mkdir(to, true, 0o777 & !umask()).await?;
         }
+        let sources = if args.glob { remote.expand(sources).await? } else { sources.to_vec() };
         ensure!(sources.len() == 1 || remote.kind_at(to).await? == Some(FileKind::Dir), no_directory(to));
-        let (failures, mut moved) = (Failures::new(&terminal), BTreeSet::new());
-        for source in sources {
-            let name = Path::new(source).file_name();
-            if moved.contains(&name) {
-                failures.add(anyhow!("skipped {}: it would replace an earlier source of that name", shown(source)));
-            } else if failures.check(remote.rename(source, to).await)?.is_some() {
-                moved.insert(name);
-            }
-        }
-        failures.finish()
+        displaced::refuse(&displaced::during(remote, move_all(remote, &sources, to, &terminal)).await?)
     })
+}
+
+/// Returns the new paths.
+async fn move_all(home: &Tree, sources: &[OsString], to: &OsStr, terminal: &Terminal) -> Result<Vec<PathBuf>> {
+    let failures = Failures::new(terminal);
+    let mut moved = BTreeMap::new();
+    for source in sources {
+        let name = Path::new(source).file_name();
+        if moved.contains_key(&name) {
+            failures.add(anyhow!("skipped {}: it would replace an earlier source of that name", shown(source)));
+            continue;
+        }
+        let renamed = match home.rename(source, to).await {
+            Err(error @ RemoteError::NotFound { .. })
+                if Pattern::base_dir(source).is_some() && home.kind_at(source).await?.is_none() =>
+            {
+                suggest_glob(home, source, "mv").await.and(Err(error.into()))
+            }
+            renamed => renamed.map_err(anyhow::Error::from),
+        };
+        moved.extend(failures.check(renamed)?.map(|path| (name, PathBuf::from(path))));
+    }
+    failures.finish().map(|()| moved.into_values().collect())
 }

@@ -1,24 +1,27 @@
 //! `kfs find`: prints the paths that pass all tests, in the order of a depth-first walk by name.
 
+mod delete;
+
 use super::failure::Usage;
 use super::list::{to_json, with_path};
 use super::terminal::Terminal;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use delete::Match;
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use kfs_client::connect::Access;
-use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_generated, walk};
+use kfs_engines::remote::{Child, Entry, RemoteError, Tree, Visited, is_generated, walk};
 use kfs_engines::report::Failures;
 use kfs_sys::text::shown;
-use proto::Time;
 use proto::message::FileKind;
 use proto::print::PrintError;
+use proto::{Ino, Name, Time};
 use std::cmp::Ordering;
 use std::ffi::{CString, OsStr, OsString};
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Component, Path};
 
 #[derive(clap::Args)]
 #[command(after_help = "As in find(1), the tests may start with one dash, and N may be +N for more or -N for less.")]
@@ -28,6 +31,9 @@ pub(super) struct FindArgs {
     /// The last name matches GLOB.
     #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
     name: Vec<OsString>,
+    /// Like --name, but ignores case.
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
+    iname: Vec<OsString>,
     /// The whole path matches GLOB, whose wildcards also match slashes.
     #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
     path: Vec<OsString>,
@@ -55,16 +61,18 @@ pub(super) struct FindArgs {
     /// Print nothing above this level. 1 omits the starting points.
     #[arg(long, value_name = "LEVELS")]
     mindepth: Option<usize>,
-    #[arg(long = "print", hide = true)]
-    _print: bool,
+    /// Remove the matches instead of printing them. A directory must be empty by then. Needs a starting point.
+    #[arg(long, conflicts_with = "at")]
+    pub delete: bool,
+    #[arg(long, hide = true)]
+    print: bool,
     /// End each path with NUL, and do not escape it.
     #[arg(long, conflicts_with = "json")]
     print0: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
-    /// Remote starting points or patterns. `.` is the root.
-    #[arg(default_value = ".")]
+    /// Remote starting points or patterns [default: `.`, which is the root].
     paths: Vec<OsString>,
 }
 
@@ -95,11 +103,17 @@ pub(super) fn with_long_flags(mut words: Vec<OsString>) -> Vec<OsString> {
 
 impl FindArgs {
     /// Refuses operators, because a `!` that passed for a path would select the opposite files.
-    pub fn paths(&self) -> Result<&[OsString]> {
+    pub fn paths(&self) -> Result<Vec<OsString>> {
         let has_operator = self.paths.iter().any(|path| matches!(path.as_bytes(), b"!" | b"(" | b")" | b","));
         ensure!(!has_operator, Usage("`kfs find` has no operators such as ! and (; filter its output instead"));
         ensure!(self.paths.iter().all(|path| !path.is_empty()), Usage("a path is empty; name a file or directory"));
-        Ok(&self.paths)
+        // In find(1), `.` is the working directory, but here it is the whole home.
+        let is_dot = |path: &OsString| Path::new(path).components().all(|part| part == Component::CurDir);
+        ensure!(
+            !self.delete || !self.paths.is_empty() && !self.paths.iter().any(is_dot),
+            Usage("-delete needs a remote starting point; for all your files, write /")
+        );
+        Ok(if self.paths.is_empty() { vec![".".into()] } else { self.paths.clone() })
     }
 
     pub async fn search(&self, tree: &Tree, paths: &[OsString]) -> Result<()> {
@@ -108,9 +122,10 @@ impl FindArgs {
         let (failures, mut roots, mut entries) =
             (&Failures::new(&terminal), Vec::new(), std::pin::pin!(tree.open_all(paths)));
         while let Some(entry) = entries.next().await {
-            roots.extend(failures.check(entry)?.map(|entry| (entry, 0)));
+            roots.extend(failures.check(entry)?.map(|listed| (Child { listed, is_share_link: false }, None, 0)));
         }
-        let visit = |(entry, depth): (Entry, usize)| async move {
+        let visit = |(child, place, depth): (Child, Option<(Ino, Name)>, usize)| async move {
+            let Some(entry) = failures.check(child.open().await)? else { return anyhow::Ok(Visited::leaf(None)) };
             let descends = self.maxdepth.is_none_or(|max| depth < max);
             let is_listed = entry.is_dir() && (descends || self.empty);
             let listed = match if is_listed { entry.children().await } else { Ok(Vec::new()) } {
@@ -118,27 +133,40 @@ impl FindArgs {
                 Err(error) if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) => None,
                 listed => failures.check(listed.with_context(|| format!("cannot list {}", shown(&entry.path))))?,
             };
-            let Some(mut children) = listed else { return anyhow::Ok(Visited::leaf(None)) };
+            let Some(mut children) = listed else { return Ok(Visited::leaf(None)) };
             let is_empty =
                 entry.is_dir() && children.is_empty() || (entry.attr.kind, entry.attr.size) == (FileKind::File, 0);
-            let is_match = (is_empty || !self.empty)
+            let is_tentative = self.empty && !is_empty && self.delete && entry.is_dir();
+            let is_match = (is_empty || !self.empty || is_tentative)
                 && self.mindepth.is_none_or(|min| depth >= min)
                 && newer.is_none_or(|time| entry.attr.mtime > time)
                 && self.accepts(&entry, now.into());
             children.retain(|(name, _)| descends && !is_generated(name.as_bytes()));
             children.sort_by(|(a, _), (b, _)| a.as_bytes().cmp(b.as_bytes()));
-            let children = children.into_iter().map(|(_, child)| (child, depth + 1)).collect();
-            Ok(Visited { output: is_match.then(|| self.format(&entry)), children })
+            let below = |(name, child)| (child, Some((entry.attr.ino, name)), depth + 1);
+            let children = children.into_iter().map(below).collect();
+            Ok(Visited { output: is_match.then(|| Match { entry, place, is_tentative }), children })
         };
-        let emit = |line: Vec<u8>| Ok(std::io::stdout().write_all(&line).map_err(PrintError::from)?);
+        let print = |entry: &Entry| Ok(std::io::stdout().write_all(&self.format(entry)).map_err(PrintError::from)?);
+        let mut matches = Vec::new();
+        let emit = |found: Match| {
+            if !self.delete {
+                return print(&found.entry);
+            }
+            matches.push(found);
+            Ok(())
+        };
         walk(roots, &ProgressBar::hidden(), visit, emit).await?;
+        let deleted = delete::delete(matches, failures, &terminal).await?;
+        deleted.iter().filter(|_| self.print || self.print0 || self.json).try_for_each(print)?;
         std::io::stdout().flush().map_err(PrintError::from)?;
         failures.finish()
     }
 
     fn accepts(&self, Entry { path, attr, .. }: &Entry, now_nanos: i128) -> bool {
-        self.name.iter().all(|glob| is_match(glob, last_name(path)))
-            && self.path.iter().all(|glob| is_match(glob, path))
+        self.name.iter().all(|glob| is_match(glob, last_name(path), 0))
+            && self.iname.iter().all(|glob| is_match(glob, last_name(path), libc::FNM_CASEFOLD))
+            && self.path.iter().all(|glob| is_match(glob, path, 0))
             && (self.kinds.is_empty() || self.kinds.contains(&attr.kind))
             && self.size.iter().all(|(number, unit)| number.accepts(attr.size.div_ceil(*unit).into()))
             && self.mtime.iter().all(|number| number.accepts_days(age_nanos(attr.mtime, now_nanos)))
@@ -222,10 +250,10 @@ fn last_name(path: &OsStr) -> &OsStr {
 }
 
 /// Matches as find(1) does: wildcards match dots and slashes, and braces are literal.
-fn is_match(glob: &OsStr, text: &OsStr) -> bool {
+fn is_match(glob: &OsStr, text: &OsStr, flags: libc::c_int) -> bool {
     let (Ok(glob), Ok(text)) = (CString::new(glob.as_bytes()), CString::new(text.as_bytes())) else { return false };
     // SAFETY: both are C strings that outlive the call.
-    unsafe { libc::fnmatch(glob.as_ptr(), text.as_ptr(), 0) == 0 }
+    unsafe { libc::fnmatch(glob.as_ptr(), text.as_ptr(), flags) == 0 }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `kfs flush`: waits until all changes of a mount or synced folder are durable.
 
+use super::displaced;
 use crate::location::Origin;
 use anyhow::{Context, Result, anyhow, ensure};
 use kfs_sync::status;
@@ -12,6 +13,9 @@ use std::time::{Duration, Instant};
 
 /// Caps `--timeout`, so that the deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The least time for the check of the shares, which follows the flush.
+const MIN_CHECK_TIME: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args)]
 pub(super) struct FlushArgs {
@@ -38,18 +42,26 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     let target = found.recv_timeout(timeout).ok().context("timed out while looking for its mount; see `kfs status`")?;
     // Join the thread, because loading a configuration may set environment variables, which needs a single thread.
     let _ = finder.join();
-    match target? {
+    let time_left = || deadline.saturating_duration_since(Instant::now()).max(MIN_CHECK_TIME);
+    let displaced = match target? {
         Target::Mount(mut mount) => {
             // Reconnect after a wait, because the mount closes idle connections.
             let hello = mount.hello().clone();
             if flush_replaced(&hello, deadline)? | wait_for_predecessors(&hello, deadline)? {
                 *mount = control::connect_for(hello.mount.mountpoint())?;
             }
-            mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))
+            mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))?;
+            let dir = hello.mount.mountpoint();
+            displaced::in_mount(*mount, time_left()).or_else(|| displaced::with_own_login(dir, time_left()))
         }
-        Target::Folder(dir) if status::flush::ask(&dir, deadline)? => Ok(()),
-        Target::Folder(dir) => super::sync::flush(dir, deadline),
-    }
+        Target::Folder(dir) => {
+            if !status::flush::ask(&dir, deadline)? {
+                super::sync::flush(dir.clone(), deadline)?;
+            }
+            displaced::in_folder(&dir, time_left()).or_else(|| displaced::with_own_login(&dir, time_left()))
+        }
+    };
+    displaced::refuse(&displaced.unwrap_or_default())
 }
 
 /// Flushes the earlier mounts of this directory that still serve open files. Returns whether there were any.

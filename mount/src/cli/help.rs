@@ -24,7 +24,8 @@ kfs ls -lh /photos
 kfs ls --deleted /docs
 kfs ls -ltr /logs
 kfs ls -S --no-glob "/scans[1]"
-kfs find /logs -type f -name "*.gz" -mtime +30 -print0 | xargs -0r kfs rm
+kfs find /logs -type f -name "*.gz" -mtime +30 -delete
+kfs find /scans -iname "*.pdf" -print0 | xargs -0r kfs get -t scans
 kfs find /photos -path "*/raw/*" -size +10M -newer /photos/last-backup --json
 kfs find /inbox -mindepth 1 -maxdepth 1 -empty -mmin +60
 kfs find --no-glob "/scans[1]"
@@ -44,15 +45,20 @@ kfs cp --json -0 --files-from list /project /release
 kfs mv /docs/draft.txt /docs/report.txt
 kfs mv /inbox/a.csv /inbox/b.csv /done/
 kfs mv -t /done/today /inbox/a.csv
+kfs mv --glob "/inbox/*.csv" /done/
 kfs rm -r /project-copy
+kfs rm --glob "/logs/*.gz"
+kfs rm -r --dry-run --include "*.tmp" --min-age 30d /project
 kfs put report.txt /docs/
 kfs put -rT --update --exclude "*.tmp" project /backup/project
 kfs put -rTu --delete --dry-run site /www
+kfs put -rTup --delete --max-delete 100 --exclude-from skip.txt disk /backup
 kfs put -rvL -t /backup/today photos notes.txt
 kfs put --json -0 --files-from list project /backup/project
 kfs get /docs/report.txt
 kfs get "/photos/*.jpg" pictures/
 kfs get -rTu --delete --dry-run /www site
+kfs get -rTu --keep-newer --include "*.pdf" --max-size 10M /docs docs
 kfs get -vL --no-glob -t downloads /logs/current "/logs/app[1].log"
 kfs get --json -0 --files-from list /project project
 kfs compare site /www
@@ -74,6 +80,7 @@ kfs history
 kfs history retention 30d
 kfs history purge /docs/passwords.txt
 kfs share --rw /project bob
+kfs share --adopt /project
 kfs shares
 kfs unshare /project bob
 kfs leave /Shared/bob/photos

@@ -91,7 +91,13 @@ pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
 }
 
 pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()> {
-    read(&args.access, args.paths()?, view, Reads::Metadata, async |tree, paths, _| args.search(tree, paths).await)
+    let paths = &args.paths()?;
+    if args.delete {
+        return connection::with_paths(&args.access, paths, Intent::Change, async |home| {
+            args.search(home, &view.open(home, paths).await?.1).await
+        });
+    }
+    read(&args.access, paths, view, Reads::Metadata, async |tree, paths, _| args.search(tree, paths).await)
 }
 
 pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {

@@ -1,15 +1,21 @@
 //! `kfs rm`.
 
 use super::connection::with_paths;
+use super::failure::Usage;
+use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
 use crate::location::spelling::{Intent, explain_missing};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
-use kfs_engines::remote::{Pattern, RemoteError, Tree};
+use kfs_engines::remote::{Advised, Pattern, RemoteError, Removal, Removed, Selection, Tree};
 use kfs_engines::report::{Failures, Reporter, Work};
+use kfs_engines::transfer::{Action, Change, Filter};
 use kfs_sys::text::shown;
-use std::ffi::OsString;
+use proto::message::Attr;
+use std::cell::Cell;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::slice::from_ref;
 
 const FILES_IN_FLIGHT: usize = 64;
@@ -24,44 +30,115 @@ pub(super) struct RmArgs {
     /// Ignore paths that do not exist.
     #[arg(short, long)]
     force: bool,
-    /// Remote paths. Patterns are not expanded.
+    /// Expand * ? [ and { in the paths. Quote them.
+    #[arg(long)]
+    glob: bool,
+    /// Print what would be removed, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print each path that is removed.
+    #[arg(short, long)]
+    verbose: bool,
+    /// Remote paths.
     #[arg(required_unless_present = "force")]
     paths: Vec<OsString>,
+    #[command(flatten)]
+    filter: FilterFlags,
+}
+
+struct Remover<'a> {
+    home: &'a Tree,
+    args: &'a RmArgs,
+    filter: &'a Filter,
+    terminal: &'a Terminal,
+    failures: Failures<'a>,
+    has_removed: Cell<bool>,
 }
 
 pub(super) fn run(args: &RmArgs) -> Result<()> {
+    let filter = &args.filter.read()?;
+    // An unset variable would otherwise mean the root.
+    let has_empty = args.paths.iter().any(|path| path.is_empty());
+    ensure!(!has_empty || filter.is_empty(), Usage("a path is empty; name a file or directory"));
     with_paths(&args.access, &args.paths, Intent::Change, async |home| {
-        let terminal = Terminal::default();
-        let failures = Failures::new(&terminal);
+        let terminal = &Terminal::new(!args.recursive);
+        let remover =
+            Remover { home, args, filter, terminal, failures: Failures::new(terminal), has_removed: false.into() };
+        let paths = if args.glob { home.expand(&args.paths).await? } else { args.paths.clone() };
         // Trees go one by one, because they may overlap.
         let in_flight = if args.recursive { 1 } else { FILES_IN_FLIGHT };
-        let mut removals = stream::iter(&args.paths).map(|path| remove(home, path, args)).buffered(in_flight);
+        let mut removals = stream::iter(&paths).map(|path| remover.remove(path)).buffered(in_flight);
         while let Some(removed) = removals.next().await {
-            failures.check(removed)?;
+            remover.failures.check(removed)?;
         }
-        failures.finish()
+        remover.failures.finish()?;
+        if !filter.include.is_empty() && !remover.has_removed.get() && !args.force {
+            terminal.notice(NOTHING_INCLUDED.to_owned());
+        }
+        terminal.check_output()
     })
 }
 
-async fn remove(home: &Tree, path: &OsString, args: &RmArgs) -> Result<()> {
-    let terminal = Terminal::new(!args.recursive);
-    let on_share_link = |share: String| {
-        terminal.notice(format!(
-            "removed only the link to {share}, not its files or members; `kfs unshare --delete` deletes a share"
-        ));
-    };
-    let progress = terminal.progress(Work::Entries("removing"));
-    let missing = match home.remove_with_progress(path, args.recursive, &progress, &on_share_link).await {
-        // An entry that vanishes inside the tree gives the same error, and leaves the tree in place.
-        Err(error @ RemoteError::NotFound { .. }) if home.kind_at(path).await?.is_none() => error,
-        removed => return Ok(removed?),
-    };
-    // Even with -f, do not report success if the user means files that still exist.
-    let (is_pattern, error) = (Pattern::base_dir(path).is_some(), explain_missing(missing.into(), from_ref(path)));
-    let is_local = !error.is::<RemoteError>();
-    if is_pattern && (is_local || !home.matches(path).await?.is_empty()) {
-        bail!("{}: no such file or directory; `kfs rm` expands no patterns, so name each path", shown(path));
+/// Fails if a missing path is a pattern that has matches.
+pub(super) async fn suggest_glob(home: &Tree, path: &OsStr, command: &str) -> Result<()> {
+    if Pattern::base_dir(path).is_some() && !home.matches(path).await?.is_empty() {
+        bail!("{}: no such file or directory; `kfs {command}` expands patterns only with --glob", shown(path));
     }
-    let exists_locally = is_local && std::fs::symlink_metadata(path).is_ok();
-    if args.force && !exists_locally { Ok(()) } else { Err(error) }
+    Ok(())
+}
+
+impl Remover<'_> {
+    async fn remove(&self, top: &OsString) -> Result<()> {
+        let Remover { home, args, filter, .. } = *self;
+        let select = |path: &Path, attr: &Attr, is_dir: bool| self.select(top.as_ref(), path, attr, is_dir);
+        let select = Some(select).filter(|_| !filter.is_empty());
+        let removal = Removal { recursive: args.recursive, dry_run: args.dry_run, select };
+        let progress = self.terminal.progress(Work::Entries("removing"));
+        let missing = match home.remove_with(top, &removal, &progress, |path, removed| self.report(path, removed)).await
+        {
+            Err(error @ RemoteError::NotFound { .. }) => error,
+            removed => return Ok(removed?),
+        };
+        // Even with -f, do not report success if the user means files that still exist.
+        suggest_glob(home, top, "rm").await?;
+        let error = explain_missing(missing.into(), from_ref(top));
+        let is_local = !error.is::<RemoteError>();
+        if is_local && Pattern::base_dir(top).is_some() {
+            return Err(if args.glob { error } else { Advised::wrap(error, "patterns expand only with --glob") });
+        }
+        let exists_locally = is_local && std::fs::symlink_metadata(top).is_ok();
+        if args.force && !exists_locally { Ok(()) } else { Err(error) }
+    }
+
+    fn select(&self, top: &Path, path: &Path, attr: &Attr, is_dir: bool) -> Selection {
+        // As in a transfer, the patterns for a single directory are meant for its contents.
+        let is_exempt = is_dir && path == top && self.args.paths.len() == 1 && !self.args.glob;
+        match is_dir {
+            _ if !is_exempt && self.filter.excludes(top, path, is_dir) => Selection::Keep,
+            true if self.filter.picks_files() => Selection::Search,
+            false if !self.filter.picks(top, path, attr.size, attr.mtime) => Selection::Keep,
+            _ => Selection::Remove,
+        }
+    }
+
+    fn report(&self, path: &OsStr, removed: Removed) {
+        let is_dir = matches!(removed, Removed::Dir);
+        match removed {
+            Removed::Failed(error) => return self.failures.add(error.into()),
+            Removed::SkippedShare => {
+                return self
+                    .terminal
+                    .notice(format!("skipped {}: it is a share; name it to remove files in it", shown(path)));
+            }
+            Removed::Link(share) => self.terminal.notice(format!(
+                "{} only the link to {share}, not its files or members; `kfs unshare --delete` deletes a share",
+                if self.args.dry_run { "would remove" } else { "removed" }
+            )),
+            Removed::File | Removed::Dir => {}
+        }
+        self.has_removed.set(true);
+        if self.args.verbose || self.args.dry_run {
+            self.terminal.print_change(Change { action: Action::Delete, path: path.as_ref(), is_dir });
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! `kfs share`, `unshare`, `leave`, `rekey` and `shares`.
 
-use super::connection;
 use super::terminal::{Terminal, ask};
+use super::{connection, displaced};
 use crate::location::Location;
 use crate::program::journal_dir;
 use anyhow::{Context, Result};
@@ -10,7 +10,7 @@ use kfs_engines::history::original;
 use kfs_engines::remote::place::{path_of, share_path};
 use kfs_engines::remote::{Tree, pipeline};
 use kfs_engines::shares::members::{self, Grant};
-use kfs_engines::shares::{Resets, make_primary};
+use kfs_engines::shares::{Resets, make_primary, places};
 use proto::keys::ShareSecret;
 use proto::message::{Member, Role, UserName};
 use proto::{Name, NamespaceId, outln};
@@ -82,6 +82,9 @@ pub(super) struct ShareArgs {
     /// Trust the server's key for the share at PATH, after kfs has said that it has changed or is unverified.
     #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary"])]
     accept: bool,
+    /// Replace a share's files with those of the private directory PATH, which has taken that share's place.
+    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary", "accept", "fingerprint"])]
+    adopt: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
     #[arg(long)]
     name: Option<OsString>,
@@ -91,7 +94,7 @@ pub(super) struct ShareArgs {
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
     path: OsString,
-    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept"])]
+    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept", "adopt"])]
     member: Option<UserName>,
 }
 
@@ -111,6 +114,12 @@ pub(super) fn run(command: Command) -> Result<()> {
                 let share = members::accept(home, &paths[0], fingerprint).await?;
                 outln!("this machine trusts the key of {}", path_of(&share))?;
                 show_key(home, share.namespace).await
+            })
+        }
+        Command::Share(ShareArgs { access, path, adopt: true, .. }) => {
+            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+                let share = members::adopt(home, &paths[0], &Terminal::default().asking(false)).await?;
+                Ok(outln!("{} is shared as {}", kfs_sys::text::shown(&paths[0]), path_of(&share))?)
             })
         }
         Command::Share(args) => share(args),
@@ -152,7 +161,7 @@ fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, .. }
             let (path, fingerprint) = (path_of(&share), key.fingerprint());
             return Ok(outln!("{} (key {fingerprint}) now owns {path}; you remain a member", key.name)?);
         }
-        let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default()).await?;
+        let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default().asking(false)).await?;
         outln!("shared {} with {} ({role}, key {})", path_of(&share), grant.member, key.fingerprint())?;
         show_key(home, share.namespace).await
     })
@@ -193,6 +202,10 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
         );
     }
     let (resets, mut problems) = (Resets::find(home, &shares).await?, BTreeSet::new());
+    let displaced = places::displaced(home).await.unwrap_or_else(|error| {
+        problems.insert(format!("cannot check whether each share still has its folder: {error:#}"));
+        Vec::new()
+    });
     for share in &shares {
         let Some(role) = share.role else { continue };
         // An unfinished share may be created again, so its key is not pinned here. A lock-out has its own advice.
@@ -207,9 +220,11 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
                     "locked_out": resets.is_locked_out(user),
                 })
             };
+            let places = displaced.iter().filter(|place| place.share.namespace == share.namespace);
             let object = json!({
                 "path": String::from_utf8_lossy(&share_path(share)), "owner": share.current_owner(), "access": role.to_string(),
                 "owner_removed": share.is_owner_removed, "fingerprint": key,
+                "displaced_by": Vec::from_iter(places.map(|place| place.path.to_string_lossy())),
                 "complete": share.is_committed, "members": Vec::from_iter(share.members.iter().map(member)),
             });
             outln!("{object}")?;
@@ -232,6 +247,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
     for advice in shares.iter().filter_map(members::unverified_transfer).chain(problems) {
         proto::errln!("kfs: {advice}");
     }
+    displaced::warn(&displaced);
     for repair in shares.iter().filter(|_| !as_json).flat_map(|share| resets.repairs(share)) {
         proto::errln!("kfs: {repair}");
     }

@@ -15,9 +15,9 @@ use super::transfer::{download, upload};
 use crate::location::looks_local;
 use crate::location::spelling::Intent;
 use anyhow::{Context, Result, bail, ensure};
-use indicatif::ProgressBar;
 use input::Input;
 use kfs_client::connect::{Access, load_config};
+use kfs_engines::remote::place::{linked_path, may_link_to_share};
 use kfs_engines::remote::{Remote, RemoteError, Tree};
 use kfs_engines::transfer::{self, Uploaders, is_standard_input};
 use kfs_sys::text::shown;
@@ -102,7 +102,7 @@ impl Shell<'_> {
             }
             Command::Get(WithAt { args: TransferArgs { flags, paths }, view }) => {
                 let (typed, to) = flags.copy.split(&paths, Some("."))?;
-                refuse_standard_input("get", flags.copy.files_from.iter().map(|list| list.as_os_str()))?;
+                refuse_standard_input("get", flags.copy.inputs())?;
                 let (tree, sources) = self.find(typed, view).await?;
                 download(&tree, &flags, &sources, &expand_home(to), Some(self.config)).await
             }
@@ -124,8 +124,7 @@ impl Shell<'_> {
         let here = if self.dir.path() == Path::new("/") && !looks_local(".".as_ref()) { "/" } else { "." };
         let (patterns, to) = flags.copy.split(paths, Some(here))?;
         let sources = patterns.iter().map(|path| expand_local(path)).collect::<Result<Vec<_>>>()?.concat();
-        let list = flags.copy.files_from.iter().map(|list| list.as_os_str());
-        refuse_standard_input("put", sources.iter().map(OsString::as_os_str).chain(list))?;
+        refuse_standard_input("put", sources.iter().map(OsString::as_os_str).chain(flags.copy.inputs()))?;
         let to = self.checked(to, Intent::Change).await?;
         upload(self.remote, self.uploaders, flags, &sources, &to, None, self.config).await
     }
@@ -167,10 +166,12 @@ impl Shell<'_> {
                 ensure!(!ends_with_dots(&name), "DELETE: `.` and `..` cannot be removed; give the name");
                 let name = self.checked(&name, Intent::Change).await?;
                 let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
-                explain_error("DELETE", remote.resolve(&name).await)?;
-                let on_share_link =
-                    |share| proto::errln!("DELETE: removed only the link to {share}, not its files or members");
-                remote.remove_with_progress(&name, false, &ProgressBar::hidden(), &on_share_link).await?;
+                let attr = explain_error("DELETE", remote.resolve(&name).await)?;
+                let target = if may_link_to_share(&attr) { remote.readlink(attr.ino).await.ok() } else { None };
+                remote.remove(&name, false).await?;
+                if let Some(share) = target.and_then(|target| linked_path(&target)) {
+                    proto::errln!("DELETE: removed only the link to {share}, not its files or members");
+                }
                 outln!("deleted {}", name.display())?;
                 Ok(())
             }

@@ -1,5 +1,6 @@
 //! `kfs status [DIR]`: prints the status that running mounts report over their control sockets.
 
+use super::displaced;
 use super::list::format_utc;
 use crate::location::Origin;
 use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
@@ -7,6 +8,7 @@ use anyhow::Context;
 use kfs_client::conflicts::{Conflicts, ListedConflict};
 use kfs_client::speed::Speed;
 use kfs_client::{set_aside, unheld_journals};
+use kfs_sync::status::{Phase, Report};
 use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
 use kfs_sys::rate::Rate;
@@ -20,6 +22,9 @@ use std::time::Duration;
 
 /// How long a mount's process may take to exit after it stops replying.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Limits the check of the shares, because the status must also appear during an outage.
+const SHARE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args)]
 pub(super) struct StatusArgs {
@@ -49,7 +54,9 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         Some(_) if !waiting.is_empty() => Vec::new(),
         Some(dir) => match control::connect_for(dir) {
             Err(error) if !matches!(error, control::ControlError::Mute(_)) => {
-                return Ok(outln!("{}", kfs_sync::status::describe(dir, args.json)?.ok_or(error)?)?);
+                outln!("{}", kfs_sync::status::describe(dir, args.json)?.ok_or(error)?)?;
+                check_folder_shares(dir, args.json);
+                return Ok(());
             }
             connection => vec![connection?],
         },
@@ -57,12 +64,13 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     };
     // Scripts expect a mount in each line of JSON.
     if args.dir.is_none() && (!args.json || args.folders) {
-        for (_, report) in super::sync::folders::reports() {
+        for (dir, report) in super::sync::folders::reports() {
             match report {
                 Ok(report) if args.json => outln!("{}", serde_json::to_string(&report)?)?,
                 Ok(report) => outln!("{}", report.headline())?,
                 Err(error) => proto::errln!("kfs: {error:#}"),
             }
+            check_folder_shares(&dir, args.json);
         }
     }
     let unresponsive = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
@@ -98,13 +106,26 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     }
     for mut connection in connections {
         match show(&mut connection, args.json) {
-            Ok(text) => outln!("{text}")?,
+            Ok((text, is_online)) => {
+                outln!("{text}")?;
+                if is_online && !args.json {
+                    displaced::warn(&displaced::in_mount(connection, SHARE_CHECK_TIMEOUT).unwrap_or_default());
+                }
+            }
             // A mount may exit while all mounts are being listed.
             Err(_) if args.dir.is_none() && connection.wait_for_end(EXIT_TIMEOUT) => {}
             Err(error) => failed = Some(error),
         }
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// Monitors poll the JSON form, so that sends no requests.
+fn check_folder_shares(dir: &Path, is_json: bool) {
+    let is_online = |report: Report| !matches!(report.state, Phase::Stopped | Phase::Offline);
+    if !is_json && kfs_sync::status::read(dir).ok().flatten().is_some_and(is_online) {
+        displaced::warn(&displaced::in_folder(dir, SHARE_CHECK_TIMEOUT).unwrap_or_default());
+    }
 }
 
 /// Reports the journals and conflicts that earlier mounts have left in `dir`.
@@ -123,17 +144,19 @@ fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
+/// Also returns whether the mount is attached and online.
+fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, bool)> {
     let place = control::mounted_at(connection)?;
     let status = connection.status()?;
     let hello = connection.hello();
     let mountpoint = place.as_ref().map_or_else(|| hello.mountpoint.clone(), |place| place.display().to_string());
     let replaced = place.iter().flat_map(|_| control::connect_replaced(hello));
     let replaced = Vec::from_iter(replaced.map(|earlier| earlier.hello().pid));
+    let is_online = place.is_some() && status["client"]["offline_ms"].is_null() && status["login_refused"] != true;
     if as_json {
         let whole = json!({ "mountpoint": mountpoint, "source": hello.source, "pid": hello.pid,
             "mounted": place.is_some(), "status": status, "replaced_pids": replaced });
-        return Ok(whole.to_string());
+        return Ok((whole.to_string(), is_online));
     }
     let client = &status["client"];
     let number = |value: &Value| value.as_u64().unwrap_or(0);
@@ -217,7 +240,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
         lines.push(format!("  used by {user}"));
     }
     lines.extend(speed_lines(&status).iter().map(|line| format!("  {line}")));
-    Ok(lines.join("\n"))
+    Ok((lines.join("\n"), is_online))
 }
 
 /// Mounts of 0.1.2 and earlier do not report their speed.

@@ -4,22 +4,20 @@ use super::connection::{check_paths, with_uploads};
 use super::failure::Usage;
 use super::own_files;
 use super::terminal::{Terminal, ask};
-use super::transfer_flags::CopyFlags;
+use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::spelling::{Intent, explain_missing};
 use crate::location::{from_root, looks_local};
 use anyhow::{Result, ensure};
-use indicatif::BinaryBytes;
 use kfs_client::connect::{Access, load_config};
 use kfs_engines::remote::{Remote, Tree, means_directory};
 use kfs_engines::transfer::flow::Rate;
-use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Totals, Uploaders, is_standard_input};
+use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Uploaders, is_standard_input};
 use kfs_sys::text::shown;
 use proto::config::Config;
 use proto::message::FileKind;
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, absolute};
-use std::time::{Duration, Instant};
 
 const ONE_PATH: Usage = Usage("the source or the target is missing; name both");
 
@@ -30,11 +28,9 @@ pub(super) struct PutArgs {
     #[command(flatten)]
     flags: Flags,
     /// Delete each file once a server has it on disk, unless it has changed or is open for writing. Directories stay.
-    #[arg(long = "move", conflicts_with_all = ["delete", "dereference"])]
+    /// --min-age then counts from the last write or rename.
+    #[arg(long = "move", conflicts_with_all = ["delete", "dereference", "keep_newer"])]
     moves: bool,
-    /// Move only files that were last written or renamed at least this long ago, such as 30s or 5m.
-    #[arg(long, value_name = "TIME", requires = "moves", value_parser = humantime::parse_duration)]
-    min_age: Option<Duration>,
     /// Also move files from a directory that this machine exports by NFS. kfs cannot see writers there, so they must
     /// write under an excluded name and then rename.
     #[arg(long, requires = "moves")]
@@ -61,7 +57,7 @@ pub(super) struct GetArgs {
 pub(super) struct Flags {
     #[command(flatten)]
     pub copy: CopyFlags,
-    /// Skip files whose content equals the target's. A target that differs is replaced, even if it is newer.
+    /// Skip files whose content equals the target's. A newer target is replaced too, unless you add --keep-newer.
     #[arg(short, long)]
     update: bool,
     /// Transfer at most RATE bytes of content per second, such as 500K or 2M.
@@ -87,7 +83,7 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     let config = load_config(&args.access.options())?;
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
-    let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run;
+    let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run && !args.flags.copy.yes;
     let moving = args.moves.then_some(args);
     with_uploads(&config, async |home, uploaders| {
         check_paths(home, &[to.into()], if is_source { Intent::Create } else { Intent::Change }).await?;
@@ -110,12 +106,12 @@ pub(super) async fn upload(
     moving: Option<&PutArgs>,
     config: &Config,
 ) -> Result<()> {
-    let move_after = moving.map(|args| args.min_age.unwrap_or_default());
+    let move_after = moving.map(|args| args.flags.copy.filter.min_age.unwrap_or_default());
     let allow_nfs_export = moving.is_some_and(|args| args.allow_nfs_export);
     let work = async |options: Options<'_>, terminal: &Terminal| {
         transfer::put(home, uploaders, sources, to, Options { move_after, allow_nfs_export, ..options }, terminal).await
     };
-    flags.run(Some("uploaded"), Some(config), work).await
+    flags.run(if moving.is_some() { Transfer::Move(home) } else { Transfer::Upload(home) }, Some(config), work).await
 }
 
 pub(super) async fn download(
@@ -128,39 +124,22 @@ pub(super) async fn download(
     let work = async |options: Options<'_>, terminal: &Terminal| {
         transfer::get(tree, sources, to.as_ref(), options, terminal).await
     };
-    flags.run((to != STANDARD).then_some("downloaded"), config, work).await
+    flags.run(if to == STANDARD { Transfer::Print } else { Transfer::Download }, config, work).await
 }
 
 impl Flags {
-    /// Runs a transfer. On a terminal, it then prints a summary that starts with `verb`.
     async fn run(
         &self,
-        verb: Option<&str>,
+        transfer: Transfer<'_>,
         config: Option<&Config>,
         work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
     ) -> Result<()> {
-        let (own_files, totals, started) = (own_files::list(config), Totals::default(), Instant::now());
+        let own_files = own_files::list(config);
         let Flags { ref copy, update, bwlimit } = *self;
         let work = async |options: Options<'_>, terminal: &Terminal| {
-            work(Options { update, bwlimit, totals: Some(&totals), own_files: Some(&own_files), ..options }, terminal)
-                .await
+            work(Options { update, bwlimit, own_files: Some(&own_files), ..options }, terminal).await
         };
-        let result = copy.run(work).await;
-        let is_shown = !copy.quiet && !copy.dry_run && stderr().is_terminal();
-        if let Some(verb) = verb.filter(|_| is_shown && (result.is_ok() || totals.files.get() > 0)) {
-            proto::errln!("kfs: {verb} {}", summary(&totals, started.elapsed()));
-        }
-        result
-    }
-}
-
-fn summary(totals: &Totals, elapsed: Duration) -> String {
-    let (files, bytes, seconds) = (totals.files.get(), totals.bytes.get(), elapsed.as_secs_f64());
-    let (plural, rate) = (if files == 1 { "" } else { "s" }, BinaryBytes((bytes as f64 / seconds) as u64));
-    let done = format!("{files} file{plural}, {} in {seconds:.1} s ({rate}/s)", BinaryBytes(bytes));
-    match totals.skipped.get() {
-        0 => done,
-        skipped => format!("{done}; skipped {skipped} already at the target"),
+        copy.run(transfer, work).await
     }
 }
 

@@ -1,37 +1,56 @@
 //! The flags that `put`, `get` and `cp` share.
 
+use super::displaced;
 use super::failure::Usage;
+use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
 use anyhow::{Context, Result, bail, ensure};
-use kfs_engines::transfer::exclude::Pattern;
-use kfs_engines::transfer::{Action, Change, FileList, Options, TargetMode};
+use indicatif::BinaryBytes;
+use kfs_engines::remote::Tree;
+use kfs_engines::report::Reporter;
+use kfs_engines::transfer::{Change, FileList, Options, TargetMode, Totals, is_standard_input};
 use kfs_sys::text::shown;
-use proto::print::PrintError;
-use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::io::Read;
+use std::io::{IsTerminal, Read, stderr};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// In rsync and rclone, `-n` is a dry run.
+const NOT_A_PREVIEW: &str = "-n keeps existing files and is no preview, so --delete will delete; --dry-run previews";
+
+/// The command that has the flags.
+#[derive(Clone, Copy)]
+pub(super) enum Transfer<'a> {
+    /// `put`, with the home that it writes to.
+    Upload(&'a Tree),
+    /// `put --move`, whose `--min-age` has a meaning of its own.
+    Move(&'a Tree),
+    Copy(&'a Tree),
+    Download,
+    /// `get` to standard output.
+    Print,
+}
 
 #[derive(clap::Args)]
 pub(super) struct CopyFlags {
     /// Copy directories and their contents.
     #[arg(short, short_alias = 'R', long)]
     recursive: bool,
-    /// Keep modification times.
+    /// Keep modification times. In a mirror, also give existing targets the modes of their sources.
     #[arg(short, long)]
     preserve: bool,
-    /// Skip files that exist at the target.
+    /// Skip files that exist at the target. This is no dry run.
     #[arg(short, long)]
     no_clobber: bool,
+    /// Skip files whose target was modified later than the source.
+    #[arg(long)]
+    keep_newer: bool,
     /// Copy what symlinks lead to, instead of the links.
     #[arg(short = 'L', long, alias = "copy-links")]
     dereference: bool,
-    /// Skip files and directories that match, such as '*.tmp' or build/cache. Can be repeated.
-    #[arg(long, value_name = "GLOB")]
-    exclude: Vec<Pattern>,
     /// Copy only the paths in FILE, one per line, which are relative to the source directory. `-` is standard input.
     #[arg(long, value_name = "FILE")]
-    pub files_from: Option<PathBuf>,
+    files_from: Option<PathBuf>,
     /// The paths in --files-from end with NUL, as `find -print0` writes them.
     #[arg(short = '0', long, alias = "null", requires = "files_from")]
     from0: bool,
@@ -44,6 +63,12 @@ pub(super) struct CopyFlags {
     /// Afterwards, delete what the source's directories lack, except excluded paths. Deletes nothing after a failure.
     #[arg(long, requires = "recursive")]
     delete: bool,
+    /// If --delete would remove more than N files, remove none and fail.
+    #[arg(long, value_name = "N", requires = "delete")]
+    max_delete: Option<u64>,
+    /// Do not ask or warn before a large deletion, or before a newer local file is replaced.
+    #[arg(short, long)]
+    pub yes: bool,
     /// Print what would be copied or deleted, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -52,10 +77,12 @@ pub(super) struct CopyFlags {
     verbose: bool,
     /// Hide the progress bar and the summary.
     #[arg(short, long)]
-    pub quiet: bool,
+    quiet: bool,
     /// Print each failure as a JSON object, with its kind.
     #[arg(id = "json", long = "json")]
     _json: bool,
+    #[command(flatten)]
+    pub filter: FilterFlags,
 }
 
 impl CopyFlags {
@@ -91,32 +118,65 @@ impl CopyFlags {
         }
     }
 
-    /// Runs a transfer with these flags.
-    pub async fn run(&self, work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>) -> Result<()> {
-        let (list, terminal, unprinted) = (self.read_list()?, Terminal::new(self.quiet), Cell::new(None));
-        // The transfer continues without its output.
-        let print = |Change { action, path, is_dir }: Change<'_>| {
-            let (verb, path) = (if action == Action::Delete { "deleting " } else { "" }, shown(path));
-            let slash = if is_dir && !path.ends_with('/') { "/" } else { "" };
-            if let Err(error @ PrintError::Failed(_)) = terminal.print(&format!("{verb}{path}{slash}")) {
-                unprinted.set(Some(error));
-            }
-        };
+    /// The files that the flags name, each of which may be standard input.
+    pub fn inputs(&self) -> impl Iterator<Item = &OsStr> {
+        self.files_from.iter().chain(&self.filter.exclude_from).map(|file| file.as_os_str())
+    }
+
+    /// Runs a transfer with these flags. On a terminal, it then prints a summary.
+    pub async fn run(
+        &self,
+        transfer: Transfer<'_>,
+        work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
+    ) -> Result<()> {
+        let input_count = self.inputs().filter(|file| is_standard_input(file)).count();
+        ensure!(input_count <= 1, Usage("only one flag can read standard input; name a file for the other"));
+        let list = self.read_list()?;
+        let mut filter = self.filter.read()?;
+        filter.max_mtime.take_if(|_| matches!(transfer, Transfer::Move(_)));
+        let terminal = Terminal::new(self.quiet).asking(self.yes);
+        if self.no_clobber && self.delete && !self.dry_run {
+            ensure!(terminal.confirm(NOT_A_PREVIEW.to_owned()).await?, "nothing was changed");
+        }
+        let print = |change: Change<'_>| terminal.print_change(change);
+        let totals = Totals::default();
         let options = Options {
             recursive: self.is_recursive(),
             preserve: self.preserve,
             no_clobber: self.no_clobber,
+            keep_newer: self.keep_newer,
             target: self.target(),
             dereference: self.dereference,
             delete: self.delete,
+            max_delete: self.max_delete,
             dry_run: self.dry_run,
-            exclude: &self.exclude,
+            filter: Some(&filter),
             files_from: list.as_ref(),
             on_change: if self.verbose || self.dry_run { Some(&print) } else { None },
+            totals: Some(&totals),
             ..Options::default()
         };
-        work(options, &terminal).await?;
-        unprinted.take().map_or(Ok(()), |error| Err(error.into()))
+        let started = Instant::now();
+        let work = Box::pin(async { work(options, &terminal).await.map(|()| totals.targets.take()) });
+        let result = match transfer {
+            Transfer::Upload(home) | Transfer::Move(home) | Transfer::Copy(home) => displaced::during(home, work).await,
+            Transfer::Download | Transfer::Print => work.await.map(|_| Vec::new()),
+        };
+        let has_changed = totals.files.get() + totals.deleted.get() > 0;
+        let is_shown = !self.quiet && !self.dry_run && stderr().is_terminal() && (result.is_ok() || has_changed);
+        if let Some(verb) = transfer.verb().filter(|_| is_shown) {
+            proto::errln!("kfs: {verb} {}", summary(&totals, started.elapsed()));
+        }
+        let displaced = result?;
+        if !filter.include.is_empty() && totals.files.get() + totals.skipped.get() == 0 && !self.quiet {
+            terminal.notice(NOTHING_INCLUDED.to_owned());
+        }
+        if self.dry_run {
+            displaced::warn(&displaced)
+        } else {
+            displaced::refuse(&displaced)?
+        }
+        terminal.check_output()
     }
 
     fn read_list(&self) -> Result<Option<FileList>> {
@@ -130,4 +190,30 @@ impl CopyFlags {
             .map(|file| read(file).with_context(|| format!("cannot read the list {}", shown(file))))
             .transpose()
     }
+}
+
+impl Transfer<'_> {
+    fn verb(self) -> Option<&'static str> {
+        match self {
+            Transfer::Upload(_) | Transfer::Move(_) => Some("uploaded"),
+            Transfer::Copy(_) => Some("copied"),
+            Transfer::Download => Some("downloaded"),
+            Transfer::Print => None,
+        }
+    }
+}
+
+fn summary(totals: &Totals, elapsed: Duration) -> String {
+    let files = |count: u64| format!("{count} file{}", if count == 1 { "" } else { "s" });
+    let seconds = elapsed.as_secs_f64();
+    let rate = BinaryBytes((totals.bytes.get() as f64 / seconds) as u64);
+    let mut text =
+        format!("{}, {} in {seconds:.1} s ({rate}/s)", files(totals.files.get()), BinaryBytes(totals.bytes.get()));
+    if let skipped @ 1.. = totals.skipped.get() {
+        text += &format!("; skipped {skipped} already at the target");
+    }
+    if let deleted @ 1.. = totals.deleted.get() {
+        text += &format!("; deleted {}", files(deleted));
+    }
+    text
 }

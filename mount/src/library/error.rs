@@ -57,6 +57,8 @@ pub enum ErrorKind {
     /// Kafka lost a change after acknowledging it.
     Lost,
     Other,
+    /// The files are stored, but in a private directory that has taken the place of a share.
+    NotShared,
 }
 
 impl Error {
@@ -159,7 +161,7 @@ fn remote_kind(error: &RemoteError) -> ErrorKind {
         RemoteError::IntoItself { .. } | RemoteError::BadName { .. } | RemoteError::OutsideShares { .. } => {
             ErrorKind::InvalidInput
         }
-        RemoteError::Failed { why, .. } => session_kind(why),
+        RemoteError::Failed { why, .. } | RemoteError::LockedShare { why, .. } => session_kind(why),
         RemoteError::Expired { .. } => ErrorKind::Expired,
         RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
         RemoteError::Connect(error) => cause_kind(Cause::of_connect(error)),

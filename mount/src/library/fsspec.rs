@@ -9,6 +9,7 @@ use kfs_engines::remote::{
 };
 use kfs_engines::transfer::attributes::remote_mode;
 use proto::message::{Attr, FileKind, Listed};
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
@@ -41,6 +42,24 @@ impl View {
                 Ok(Resolved { path: path.into(), metadata: Metadata::of(&attr), copy_mode: remote_mode(&attr) })
             }
         })
+    }
+
+    /// Like [`View::walk`], but shows a share that does not open as a symlink. Following that gives its error.
+    pub(crate) fn walk_past_locks(&self, path: &Path, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
+        let all = self.walk_all(path, max_depth)?;
+        let mut locked = BTreeSet::new();
+        for (path, result) in &all {
+            if let Err(error) = result {
+                self.resolve(path).err().ok_or_else(|| error.clone())?;
+                locked.insert(path.clone());
+            }
+        }
+        let listed = all.into_iter().filter_map(|(path, metadata)| Some((path, metadata.ok()?)));
+        let as_link = |(path, metadata): (PathBuf, Metadata)| {
+            let kind = if locked.contains(&path) { FileKind::Symlink } else { metadata.kind };
+            (path, Metadata { kind, ..metadata })
+        };
+        Ok(listed.map(as_link).collect())
     }
 
     async fn follow(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {

@@ -10,7 +10,7 @@ use kfs_engines::history::when::Moment;
 use kfs_engines::remote::place::Place;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{
-    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, is_connection_failure, join, names, path_of, walk,
+    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, is_connection_failure, join, names, path_of, pipeline, walk,
 };
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::flow::{Flow, Rate};
@@ -59,12 +59,21 @@ impl View {
 
     /// See [`Kfs::walk`](super::Kfs::walk).
     pub fn walk(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
+        self.walk_all(path, max_depth)?.into_iter().map(|(path, metadata)| Ok((path, metadata?))).collect()
+    }
+
+    /// See [`Kfs::walk_all`](super::Kfs::walk_all).
+    pub fn walk_all(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Result<Metadata>)>> {
         let (top, mut found) = (path.as_ref().as_os_str(), Vec::new());
         self.connection.run(top, async |home| {
             let visit = |(path, dir, depth): (OsString, Option<Entry>, usize)| async move {
                 let children = match self.children(home, &path, dir).await {
                     // It was removed during the walk.
                     Err(error) if depth > 1 && engine_kind(&error) == ErrorKind::NotFound => Vec::new(),
+                    Err(error) if depth > 1 && !is_connection_failure(&error) => {
+                        let error = Error::from_engine_at(&path, error);
+                        return Ok(Visited::leaf(Some(vec![(PathBuf::from(path), Err(error))])));
+                    }
                     children => children?,
                 };
                 let (mut listed, mut dirs) = (Vec::new(), Vec::new());
@@ -73,12 +82,12 @@ impl View {
                     if metadata.kind == FileKind::Dir && depth < max_depth {
                         dirs.push((path.clone(), entry, depth + 1));
                     }
-                    listed.push((PathBuf::from(path), metadata));
+                    listed.push((PathBuf::from(path), Ok(metadata)));
                 }
                 anyhow::Ok(Visited { output: Some(listed), children: dirs })
             };
             let roots = Vec::from_iter((max_depth > 0).then(|| (top.to_owned(), None, 1)));
-            let add = |listed: Vec<(PathBuf, Metadata)>| {
+            let add = |listed: Vec<(PathBuf, Result<Metadata>)>| {
                 found.extend(listed);
                 Ok(())
             };
@@ -207,9 +216,13 @@ impl View {
         let dir = dir?;
         anyhow::ensure!(dir.is_dir(), SessionError::Refused(Refusal::NotDirectory));
         let visible = dir.children().await?.into_iter().filter(|(name, _)| !is_reserved(name));
-        let mut children = Vec::from_iter(
-            visible.map(|(name, child)| (DirEntry::new(name.as_bytes(), Metadata::of(&child.attr)), Some(child))),
-        );
+        let open = async |(name, child): (proto::Name, kfs_engines::remote::Child)| match child.open().await {
+            Ok(child) => Ok((DirEntry::new(name.as_bytes(), Metadata::of(&child.attr)), Some(child))),
+            Err(error @ RemoteError::Failed { .. }) => Err(error.into()),
+            // Whoever enters this share gets the error.
+            Err(_) => Ok(virtual_dir(name.as_bytes())),
+        };
+        let mut children = pipeline(visible.map(&open)).await?;
         if names.is_empty() && self.moment.is_none() {
             children.extend(home.shares_entry().await?.map(|name| virtual_dir(name.as_bytes())));
         }

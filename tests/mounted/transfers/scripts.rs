@@ -33,6 +33,31 @@ fn lists_and_symlinks_select_what_is_copied() {
 }
 
 #[test]
+fn one_filter_selects_the_files_of_all_commands() {
+    follow("filters");
+}
+
+#[test]
+fn mass_deletions_and_newer_files_are_announced() {
+    follow("guards");
+}
+
+#[test]
+fn a_mirror_carries_a_later_chmod() {
+    follow("modes");
+}
+
+#[test]
+fn a_vanished_file_does_not_cancel_the_deletions() {
+    follow("vanishing");
+}
+
+#[test]
+fn an_undelete_names_a_full_quota_first() {
+    follow("undelete_quota");
+}
+
+#[test]
 fn find_ls_and_cat_agree_with_their_namesakes() {
     follow("queries");
 }

@@ -316,3 +316,145 @@ test_unattended() {
     chmod 440 credential
     k ls /
 }
+
+test_filters() {
+    files src/{a.jpg,b.txt,old.jpg,raw/c.jpg,raw/d.txt,cache/e.jpg}
+    noise 2K >src/large.jpg
+    touch -d '40 days ago' src/old.jpg
+    k put -rp src /src
+    printf '\xef\xbb\xbf# caches\r\n\r\n- cache/\r\n' >skip
+    filter=(--include '*.jpg' --exclude-from skip --max-size 1K --max-age 30d)
+    for command in put get cp; do
+        transfer $command -rT "${filter[@]}"
+        same "$(result $command)" 'a.jpg raw/c.jpg'
+        transfer $command -rT --min-size 1K
+        transfer $command -rT --min-age 30d
+        # A mirror leaves what its filter omits.
+        transfer $command -rT --delete --include raw/
+        same "$(result $command)" 'a.jpg large.jpg old.jpg raw/c.jpg raw/d.txt'
+    done
+    exits 0 k compare "${filter[@]}" src /put
+    exits 1 k compare --include '*.txt' src /put
+    same "$(xargs <out)" 'local-only b.txt'
+    exits 2 k put -r --include '*/' --include '*.jpg' --exclude '*' src /none
+    exits 0 k put -r --include b.txt --exclude '*.txt' src /none
+    grep 'selected no file' log
+    fails 'line 1: exceptions' k put -r --exclude-from <(echo '!keep') src /none
+
+    same "$(k rm -r --dry-run "${filter[@]}" /src | xargs)" 'deleting /src/a.jpg deleting /src/raw/c.jpg'
+    k rm -r "${filter[@]}" /src
+    same "$(fetch /src)" 'b.txt cache/e.jpg large.jpg old.jpg raw/d.txt'
+    k rm -r --exclude d.txt /src
+    same "$(k find /src | xargs)" '/src /src/raw /src/raw/d.txt'
+    exits 2 k rm -r --include '*' ''
+
+    fails 'only with --glob' k rm -f '/put/*.jpg'
+    fails 'only with --glob' k mv '/put/*.jpg' /put/raw
+    k mv --glob '/put/[al]*.jpg' /put/raw
+    k rm --glob '/put/raw/*.jpg'
+    same "$(fetch /put)" 'old.jpg raw/d.txt'
+
+    exits 2 k find -name '*.jpg' -delete
+    exits 2 k find /cp -delete --at now
+    exits 1 k find /cp -name raw -delete
+    same "$(k find /cp -iname '*.JPG' -delete)" ''
+    k mkdir -p /cp/empty/deep
+    same "$(k find /cp -type d -empty -delete -print | sort | xargs)" '/cp/cache /cp/empty /cp/empty/deep'
+    same "$(fetch /cp)" raw/d.txt
+}
+
+test_guards() {
+    files src/f{1..12}
+    publish
+    for command in put get cp; do transfer $command -rT; done
+    rm src/f{2..12}
+    publish
+    terminal n 'removes 11 of the target.s 12 files' put -rTu --delete src /put
+    for command in put get cp; do
+        fails 'would remove 11 files' transfer $command -rT --delete --max-delete 10
+        same "$(result $command | wc -w)" 12
+    done
+    terminal y 'deleted 11 files' put -rTu --delete src /put
+    exits 0 transfer get -rT --delete
+    grep 'warning: --delete removes 11' log
+    exits 0 transfer cp -rT --delete --yes
+    same "$(grep -c warning log || true) $(result cp)" '0 f1'
+
+    files get/draft
+    terminal n 'no preview' get -rTn --delete /src get
+    echo edited >get/f1
+    terminal n 'get/f1' get -rTu /src get
+    transfer get -rTu --keep-newer
+    same "$(cat get/draft get/f1 | xargs)" 'get/draft edited'
+    exits 0 transfer get -rTu
+    grep get/f1 log
+    cmp src/f1 get/f1
+    for command in put cp; do
+        echo edited | k put - /$command/f1
+        transfer $command -rT --keep-newer
+    done
+    same "$(k cat /put/f1 /cp/f1 | xargs)" 'edited edited'
+
+    for command in put get cp; do
+        exits 0 transfer $command -r --delete
+        grep "$command/src, inside the target" log
+    done
+    same "$(k put --move --dry-run src/f1 /moved | xargs)" '/moved deleting src/f1'
+    mkdir linked
+    ln -s ../src linked/sub
+    k cp -r /src /outer/sub/
+    same "$(k get -rTu --dry-run /outer linked | xargs)" 'linked/sub/ linked/sub/f1'
+}
+
+test_undelete_quota() {
+    noise 600K | k put - /old
+    k rm /old
+    noise 600K | k put - /new
+    kfs-server user quota transfer-undelete-quota --bytes 1M --data "$DATA"
+    exits 1 k undelete /old
+    grep '^kfs: /old: quota exceeded' log
+}
+
+test_modes() {
+    umask 022
+    files src/{key,script,opened,changed,dir/f}
+    chmod 600 src/opened
+    modes() {
+        if [[ $1 != get ]]; then fetch "/$1" >/dev/null && set back; fi
+        (cd "$1" && stat -c %a . key script opened changed dir | xargs)
+    }
+    chmod 700 src
+    k put -rp src /src
+    for command in put get cp; do transfer $command -rTp; done
+    echo more >>src/changed
+    chmod 600 src/{key,changed}
+    chmod 755 src src/script
+    chmod 644 src/opened
+    chmod 700 src/dir
+    k rm -r /src
+    k put -rp src /src
+    for command in put get; do
+        transfer $command -rTup
+        same "$(modes $command)" '700 600 755 600 600 700'
+    done
+    for command in put get cp; do
+        transfer $command -rTp --delete
+        same "$(modes $command)" '700 600 755 644 600 700'
+    done
+}
+
+test_vanishing() {
+    # With more files than are in flight, the last one is opened long after it is listed.
+    files src/extra
+    publish
+    rm src/extra
+    mkdir src/many
+    for number in {1..600}; do noise 2K >"src/many/$number"; done
+    start put -rT --delete --bwlimit 200K src /src
+    has_started() { [[ -n $(k ls /src/many) ]]; }
+    soon has_started
+    rm src/many/99
+    if wait $!; then exit 1; fi
+    grep 'src/many/99 has vanished' log
+    same "$(k ls /src)" many
+}

@@ -108,7 +108,7 @@ pub async fn leftover(home: &Tree, share: &ShareInfo) -> Result<Option<OsString>
 }
 
 /// The path in the home before sharing, and the last mark that is known to show the folder there.
-async fn former_path(home: &Tree, share: &Tree, path: &OsStr) -> Result<(OsString, Option<Mark>)> {
+pub(crate) async fn former_path(home: &Tree, share: &Tree, path: &OsStr) -> Result<(OsString, Option<Mark>)> {
     let path = versions::first_path(share, path).await?;
     // A share's history starts with its finished copy, just before the folder is replaced.
     if let Some(origin) = origin_of(home, share).await?

@@ -101,9 +101,14 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         batch.finish(path).await?;
         anyhow::Ok(existed.then_some(undo))
     };
-    restored.await.with_context(|| {
+    restored.await.map_err(|error| {
+        if mode == Mode::Keep {
+            return super::undelete::unfinished(error, path);
+        }
         let (path, undo) = (shown(path), version_id(&undo));
-        format!("{path} is not fully restored (restore it with --at {retry} to finish, or with --at {undo} to go back)")
+        error.context(format!(
+            "{path} is not fully restored (restore it with --at {retry} to finish, or with --at {undo} to go back)"
+        ))
     })
 }
 

@@ -4,7 +4,7 @@ use super::deleted::{self, Directory};
 use super::restore::{Batch, Entry, Mode, Source, Target};
 use super::{emptying, versions};
 use crate::remote::place::lookup;
-use crate::remote::{Tree, Visited, child, walk};
+use crate::remote::{Advised, Tree, Visited, child, is_connection_failure, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail};
 use indicatif::ProgressBar;
@@ -104,7 +104,14 @@ pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
         batch.finish(path).await?;
         anyhow::Ok(count)
     };
-    refilled.await.with_context(|| format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path)))
+    refilled.await.map_err(|error| unfinished(error, path))
+}
+
+/// Puts the advice after the cause, because a retry fails again until the user has removed that.
+pub(super) fn unfinished(error: anyhow::Error, path: &OsStr) -> anyhow::Error {
+    let advice = format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path));
+    // `Advised` would hide an outage from the command's other paths.
+    if is_connection_failure(&error) { error.context(advice) } else { Advised::wrap(error, advice) }
 }
 
 async fn examine(

@@ -54,7 +54,7 @@ pub async fn first_path(tree: &Tree, path: &OsStr) -> Result<OsString, RemoteErr
 }
 
 /// Like [`list`], but a version appears once for each of its names.
-pub(super) async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
+pub(crate) async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
     let mut relatives = Relatives::default();
     let mut all = follow_renames(tree, path, None, &mut relatives).await?;
     // Marks do not reveal a rename if the file was also saved or deleted between them, so follow its earlier inodes

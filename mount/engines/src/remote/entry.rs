@@ -1,6 +1,6 @@
 //! Walks the tree across shares: a link to a share stands for that share's root.
 
-use super::{RemoteError, Tree, child, is_moved, names, path_of, pipeline};
+use super::{RemoteError, Tree, child, is_connection_failure, is_moved, names, path_of, pipeline};
 use anyhow::ensure;
 use futures_util::{Stream, StreamExt, stream};
 use proto::Name;
@@ -18,6 +18,13 @@ pub struct Entry {
     pub attr: Attr,
 }
 
+/// An entry of a listing.
+pub struct Child {
+    /// For a share, this is the link.
+    pub listed: Entry,
+    pub is_share_link: bool,
+}
+
 impl Tree {
     pub async fn open(&self, path: &OsStr) -> Result<Entry, RemoteError> {
         let tree = self.enter(path).await?;
@@ -30,15 +37,28 @@ impl Tree {
     }
 }
 
+impl Child {
+    pub fn is_dir(&self) -> bool {
+        self.is_share_link || self.listed.is_dir()
+    }
+
+    /// Fails for a share that this user cannot open.
+    pub async fn open(self) -> Result<Entry, RemoteError> {
+        if self.is_share_link { self.listed.tree.open(&self.listed.path).await } else { Ok(self.listed) }
+    }
+}
+
 impl Entry {
-    /// A directory's entries, in no order.
-    pub async fn children(&self) -> anyhow::Result<Vec<(Name, Entry)>> {
+    /// A directory's entries, in no order. This opens no share, so one that is locked does not fail the others.
+    pub async fn children(&self) -> anyhow::Result<Vec<(Name, Child)>> {
         let open = async |(name, attr): (Name, Attr)| {
-            let path = child(&self.path, &name);
-            match self.tree.is_share_link(&attr).await? {
-                true => Ok((name, self.tree.open(&path).await?)),
-                false => Ok((name, Entry { tree: self.tree.clone(), path, attr })),
-            }
+            let is_share_link = match self.tree.is_share_link(&attr).await.map_err(anyhow::Error::from) {
+                Err(error) if is_connection_failure(&error) => return Err(error),
+                // Whoever reads this link gets the error again.
+                checked => checked.unwrap_or(false),
+            };
+            let listed = Entry { tree: self.tree.clone(), path: child(&self.path, &name), attr };
+            Ok((name, Child { listed, is_share_link }))
         };
         let mut entries = self.tree.entries(self.attr.ino).await?;
         entries.retain(|name, _| !is_moved(name.as_bytes()));

@@ -26,6 +26,9 @@ pub enum RemoteError {
     BadName { path: String, reason: &'static str },
     #[error("{path}: {why}")]
     Failed { path: String, why: SessionError },
+    /// The share does not open. Unlike `Failed`, this does not concern other paths.
+    #[error("{path}: {why}")]
+    LockedShare { path: String, why: SessionError },
     #[error("{path}: this version has expired or is incomplete; `kfs history` shows the available range")]
     Expired { path: String },
     #[error("{path}: not inside a share; `kfs shares` lists them")]

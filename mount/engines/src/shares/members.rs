@@ -1,11 +1,11 @@
 //! Grants and revokes access to a folder, and transfers and deletes shares.
 
 use super::pins::Pin;
-use super::relocate;
+use super::{places, relocate};
 use crate::history::snapshots;
 use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
 use crate::remote::session::{SessionError, ShareCall};
-use crate::remote::{RemoteError, Tree, names};
+use crate::remote::{RemoteError, Tree, is_connection_failure, names};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_sys::text::{quoted, shown};
@@ -36,10 +36,26 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
             bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
         }
         Some(share) => (share, None),
-        None => {
-            let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
-            (share, Some(original))
-        }
+        // Without this check, the share's name is still refused as taken.
+        None => match places::displaced_at(home, path).await.unwrap_or_default() {
+            Some(share) if name.as_ref().is_none_or(|name| *name == share.name) => {
+                // Other members would get files that the command does not give them.
+                ensure!(
+                    share.members.iter().all(|member| member.user == key),
+                    "{} is in the place of the share {}, which has other members; to give all of them its files, run \
+                     `kfs share --adopt {}`; for a separate share, choose a name with --name",
+                    shown(path),
+                    path_of(&share),
+                    quoted(path)
+                );
+                relocate::adopt(home, path, &share, reporter).await?;
+                (share, None)
+            }
+            _ => {
+                let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
+                (share, Some(original))
+            }
+        },
     };
     pin.save()?;
     session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
@@ -49,6 +65,22 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
     };
     removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
     Ok((share, key))
+}
+
+/// Makes the directory at `path` the content of the share whose place it has taken.
+pub async fn adopt(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
+    let shares = home.session.shares().await?;
+    if let Some(share) = own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
+        // An earlier run may have been interrupted.
+        relocate::remove_original(home, &share, reporter).await?;
+        relocate::remove_adopted(home, path, &share, reporter).await?;
+        return Ok(share);
+    }
+    let share = places::displaced_at(home, path).await?;
+    let share = share
+        .with_context(|| format!("{} is not a directory in the place of a share; see `kfs shares`", shown(path)))?;
+    relocate::adopt(home, path, &share, reporter).await?;
+    Ok(share)
 }
 
 /// Makes the user of `grant` the owner of the share at `path`. Returns the share and that user's key.
@@ -117,7 +149,10 @@ async fn checked_key(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result
 }
 
 pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<ShareInfo> {
-    let share = existing_share(home, path).await?;
+    let share = match existing_share(home, path).await {
+        Err(error) if !is_connection_failure(&error) => places::displaced_at(home, path).await?.ok_or(error)?,
+        share => share?,
+    };
     let was_member = share.members.iter().any(|current| current.user.name == member);
     // Also for a non-member: an interrupted command may not have waited for the sessions to end.
     home.session.sharing(ShareCall::Revoke(share.namespace, member.clone())).await?;
@@ -206,6 +241,7 @@ pub async fn delete_share(
         home.close_shares().await;
         home.session.sharing(ShareCall::Delete(share.namespace)).await?;
         remove_link(home, path).await?;
+        places::forget(home, &share).await;
     } else {
         relocate::cancel(home, &share, reporter).await?;
     }

@@ -31,6 +31,7 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
         }
     }
     home.call(path, chmod(link.ino, PRIMARY_LINK_MODE)).await?;
+    super::places::remember(home, &share, path).await;
     home.call(path, Op::Session(SessionOp::Sync)).await?;
     Ok(share)
 }

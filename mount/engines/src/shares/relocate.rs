@@ -3,12 +3,16 @@
 //! All progress is on the server, so the command can be killed anywhere and run again. Until the exchange the folder is
 //! untouched; from then on the share holds everything.
 
+mod adopt;
+
+pub use adopt::{adopt, remove_adopted};
+
 use super::inventory::{Inventory, Node};
 use super::mirror::Mirror;
 use super::space::{self, HistoryCost};
-use super::{privacy, writers};
+use super::{places, privacy, writers};
 use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
-use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::session::{Session, SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
@@ -85,6 +89,7 @@ pub async fn into_share(
     for number in 0..MAX_PASSES {
         tokio::time::sleep(PAUSE * number).await;
         let Err(error) = folder.pass(&share, &entry, reporter).await else {
+            places::remember(home, &share, path).await;
             if folder.is_narrowed {
                 reporter.notice(format!(
                     "{} is below a private directory, so {shared} has mode {:o} to keep other local accounts out; \
@@ -148,7 +153,7 @@ pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, repor
 /// Deletes an unfinished share.
 pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
     // Begin a new copy pass, which keeps another command from committing the half-deleted copy.
-    let guard = match begin(home, share, Vec::new()).await {
+    let guard = match begin(home, share.origin, share, Vec::new()).await {
         Err(SessionError::Refused(Refusal::Stale)) => None,
         pass => Some(Relocate::Copy(pass?)),
     };
@@ -255,7 +260,7 @@ impl<'a> Folder<'a> {
     /// Brings the copy up to date and commits it. `entry` is the folder's name in its parent.
     async fn pass(&mut self, share: &ShareInfo, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
         let (home, guarded) = (self.home, self.linked.clone());
-        let pass = begin(home, share, guarded.iter().copied().collect()).await?;
+        let pass = begin(home, share.origin, share, guarded.iter().copied().collect()).await?;
         let mark = home.session.mark_now().await?;
         if mark != self.mark {
             *self = Folder::read(home, self.path, share.origin, mark, reporter).await?;
@@ -268,22 +273,11 @@ impl<'a> Folder<'a> {
 
     async fn commit(&self, share: &ShareInfo, pass: CopyPass, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
         let (session, from) = (&self.home.session, moved_name(share.namespace));
-        let Attr { parent: Some(dir), uid, gid, .. } = self.inventory.top else { bail!(SessionError::wrong_reply()) };
+        let Some(dir) = self.inventory.top.parent else { bail!(SessionError::wrong_reply()) };
         let copy = self.home.in_share(share.namespace, 0).await?.session;
         let copied = copy.mark_now().await?;
         remove_spare_link(self.home, dir, share).await?;
-        let target = Some(session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?);
-        let new = NewInode {
-            kind: FileKind::Symlink,
-            mode: PRIMARY_LINK_MODE,
-            umask: 0,
-            uid,
-            gid,
-            rdev: 0,
-            target,
-            ino: None,
-            reserved: false,
-        };
+        let new = new_link(session, share, &self.inventory.top).await?;
         let create = Upload::Create { dir, name: from.clone(), new };
         session.request(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
         // Members must not find files that an earlier pass copied and the owner has deleted since.
@@ -302,8 +296,23 @@ impl<'a> Folder<'a> {
     }
 }
 
-async fn begin(home: &Tree, share: &ShareInfo, linked: Vec<Ino>) -> Result<CopyPass, SessionError> {
-    let pass = CopyPass::new(share.origin, share.namespace, u64::from_le_bytes(proto::seal::random()));
+/// The link that replaces the folder `top`.
+async fn new_link(session: &Session, share: &ShareInfo, top: &Attr) -> Result<NewInode, SessionError> {
+    Ok(NewInode {
+        kind: FileKind::Symlink,
+        mode: PRIMARY_LINK_MODE,
+        umask: 0,
+        uid: top.uid,
+        gid: top.gid,
+        rdev: 0,
+        target: Some(session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?),
+        ino: None,
+        reserved: false,
+    })
+}
+
+async fn begin(home: &Tree, dir: Ino, share: &ShareInfo, linked: Vec<Ino>) -> Result<CopyPass, SessionError> {
+    let pass = CopyPass::new(dir, share.namespace, u64::from_le_bytes(proto::seal::random()));
     home.session.request(Extension::CARRIER, Some(Extension::Relocate(Relocate::Begin { pass, linked }))).await?;
     Ok(pass)
 }

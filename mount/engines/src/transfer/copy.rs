@@ -112,7 +112,8 @@ impl<'a> Copier<'a> {
         }
         let bytes = files.iter().map(|item| item.source.entry.attr.allocated).sum();
         let bar = run.reporter.progress(Work::Transfer { files: files.len(), bytes });
-        run.each(files, async |item| self.copy_file(item, dirs, &bar).await).await.map(drop)
+        let copy = async |item: &Item| item.source.unless_vanished(self.copy_file(item, dirs, &bar).await).await;
+        run.each(files, copy).await.map(drop)
     }
 
     /// Returns the innermost existing directory that receives the copies, and an item for each source.
@@ -136,10 +137,13 @@ impl<'a> Copier<'a> {
             }
         }
         let parent = self.find(&dir).await?.filter(Entry::is_dir).ok_or_else(|| no_directory(&dir))?;
+        // As in `cp`, the content of `DIR/.` goes into the target.
+        let has_name = |source: &Source| !source.path.as_os_str().as_encoded_bytes().ends_with(b"/.");
+        let named = sources.iter().map(|source| if has_name(source) { &source.path } else { Path::new(".") });
+        self.run.note_targets(&Vec::from_iter(named), kind, to.as_ref(), inside);
         let mut tops = Vec::new();
         for source in sources {
-            // As in `cp`, the content of `DIR/.` goes into the target.
-            let keeps_name = inside && !source.path.as_os_str().as_encoded_bytes().ends_with(b"/.");
+            let keeps_name = inside && has_name(&source);
             let mut target = to_names.clone();
             target.extend(names(source.path.as_os_str())?.pop().filter(|_| keeps_name));
             self.run.mirror.keep(|| path_of(&target).into());
@@ -168,11 +172,8 @@ impl<'a> Copier<'a> {
             run.mirror.keep_source(source.entry.attr.ino);
         }
         let mut present = match existing {
-            Some(old) if old.is_dir() && is_dir => {
-                run.mirror.add_dir(&source.scope, &source.path, path.as_ref(), Some((&old.tree, old.attr.ino)));
-                BTreeMap::from_iter(old.children().await?)
-            }
-            Some(_) if run.options.no_clobber => {
+            Some(old) if old.is_dir() && is_dir => BTreeMap::from_iter(old.children().await?),
+            Some(old) if run.options.no_clobber || run.options.keep_newer && is_newer_file(old, &source.entry) => {
                 run.options.skip(0, &ProgressBar::hidden());
                 return Ok(Visited::leaf(None));
             }
@@ -189,12 +190,18 @@ impl<'a> Copier<'a> {
             _ => BTreeMap::new(),
         };
         let entries = if is_dir { run.children(source, path.as_ref()).await? } else { Vec::new() };
-        let pair = |(name, source): (Name, Source)| Item {
-            source,
-            existing: present.remove(&name),
-            target: [&target[..], &[name]].concat(),
-        };
-        let children = entries.into_iter().map(pair).collect();
+        if let Some(old) = existing.as_ref().filter(|_| is_dir) {
+            run.mirror.add_dir(&source.scope, &source.path, path.as_ref(), Some((&old.tree, old.attr.ino)));
+        }
+        let mut children = Vec::new();
+        for (name, source) in entries {
+            let existing = match present.remove(&name) {
+                Some(old) => old.open().await.map(Some),
+                None => Ok(None),
+            };
+            let target = [&target[..], &[name]].concat();
+            children.extend(run.failures.check(existing)?.map(|existing| Item { source, target, existing }));
+        }
         Ok(Visited { output: Some(item), children })
     }
 
@@ -225,7 +232,11 @@ impl<'a> Copier<'a> {
     async fn create_dir(&self, item: &Item, dirs: &TargetDirs) -> Result<TargetDirs> {
         let attr = &item.source.entry.attr;
         let (uploader, ino) = match &item.existing {
-            Some(dir) => (self.uploader(dir), dir.attr.ino),
+            Some(dir) => {
+                let change = AttrChange { mode: item.carried_mode(self.run.options), ..AttrChange::default() };
+                self.uploader(dir).set_attributes(dir.attr.ino, change).await.map_err(RemoteError::call(&dir.path))?;
+                (self.uploader(dir), dir.attr.ino)
+            }
             None => {
                 let Some((uploader, place)) = item.place(dirs) else { return Ok(TargetDirs::new()) };
                 let created = uploader.create(place, FileKind::Dir, remote_mode(attr), None).await;
@@ -239,13 +250,18 @@ impl<'a> Copier<'a> {
     async fn copy_file(&self, item: &Item, dirs: &TargetDirs, bar: &ProgressBar) -> Result<()> {
         let (source, options) = (&item.source.entry, self.run.options);
         let Some((uploader, (dir, name))) = item.place(dirs) else { return Ok(()) };
+        let carried = item.carried_mode(options);
         let target = Target {
             dir,
             name,
-            mode: remote_mode(&source.attr),
+            mode: carried.unwrap_or(remote_mode(&source.attr)),
             mtime: options.preserve.then_some(source.attr.mtime),
             overwrite: if options.no_clobber { Overwrite::Never } else { Overwrite::Always },
-            inherit: if item.existing.is_some() { Inherit::All } else { Inherit::Nothing },
+            inherit: match carried {
+                Some(_) => Inherit::AllButMode,
+                None if item.existing.is_some() => Inherit::All,
+                None => Inherit::Nothing,
+            },
         };
         let copied = if source.attr.kind == FileKind::Symlink {
             let link = source.tree.readlink(source.attr.ino).await?;
@@ -272,6 +288,14 @@ impl Item {
         dirs.get(parent).map(|(uploader, dir, _)| (uploader, (*dir, name.clone())))
     }
 
+    fn carried_mode(&self, options: Options<'_>) -> Option<u32> {
+        let source = &self.source.entry.attr;
+        let old =
+            self.existing.as_ref().filter(|old| old.attr.kind == source.kind && source.kind != FileKind::Symlink)?;
+        let is_top_dir = self.source.is_top_dir() || old.attr.ino == old.tree.root;
+        options.carried_mode(old.attr.mode, remote_mode(source), is_top_dir)
+    }
+
     fn report(&self, options: Options<'_>) {
         match (self.source.entry.is_dir(), self.existing.is_some()) {
             (true, true) => {}
@@ -279,6 +303,10 @@ impl Item {
             (false, exists) => options.count(path_of(&self.target), exists, self.source.entry.attr.size),
         }
     }
+}
+
+fn is_newer_file(target: &Entry, source: &Entry) -> bool {
+    !target.is_dir() && !source.is_dir() && target.attr.mtime > source.attr.mtime
 }
 
 fn is_shared(entry: &Entry) -> bool {

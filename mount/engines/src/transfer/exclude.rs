@@ -1,4 +1,4 @@
-//! The patterns of `--exclude`.
+//! The patterns of `--exclude` and `--include`.
 
 use anyhow::{Result, ensure};
 use globset::{GlobBuilder, GlobMatcher};
@@ -35,6 +35,11 @@ impl std::str::FromStr for Pattern {
 }
 
 impl Pattern {
+    /// Whether it matches every path.
+    pub fn is_wildcard(&self) -> bool {
+        !self.needs_dir && matches!(self.whole.glob().glob(), "*" | "**")
+    }
+
     /// `path` is the command's `source`, or starts with it.
     pub fn matches(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
         let below = |top: &Path| path.strip_prefix(top).unwrap_or(path);

@@ -9,9 +9,9 @@ use super::run::{Run, Scope, Source};
 use super::stream::{Stream, followed, write_entry};
 use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
-use super::{Action, Options, ResumeKey, TargetMode, dir_of, is_large, with_path};
+use super::{Action, Options, ResumeKey, TargetMode, dir_of, is_large, mtime_of, with_path};
 use crate::remote::place::{may_link_to_share, unfollowed_warning};
-use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, means_directory, walk};
+use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, means_directory, umask, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -26,7 +26,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 use tokio::time::Instant;
@@ -42,7 +42,7 @@ struct Get<'a> {
     options: Options<'a>,
     flow: Flow,
     /// By target. The last of several sources with one name wins.
-    files: BTreeMap<PathBuf, Box<Source>>,
+    files: BTreeMap<PathBuf, Item>,
     dirs: Vec<Item>,
     /// Items whose targets `--delete` has to remove first.
     displaced: RefCell<Vec<Item>>,
@@ -53,6 +53,13 @@ struct Item {
     target: PathBuf,
     /// Nothing was at the target before the command.
     is_new: bool,
+}
+
+/// What a download does with a local file that differs and is newer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfNewer {
+    Postpone,
+    Replace,
 }
 
 pub async fn get(
@@ -99,6 +106,7 @@ pub async fn get(
             inside = options.target == TargetMode::Auto;
         }
     }
+    run.note_targets(sources, kind, to, inside);
     // Only a symlink that the user names is followed: one from an earlier download could lead anywhere.
     let to = &if to.is_dir() || !options.recursive { followed(to) } else { to.to_owned() };
     let mut get = Get::new(&run);
@@ -199,8 +207,8 @@ impl<'a> Get<'a> {
             if item.source.entry.is_dir() {
                 dirs.push(item);
             } else {
-                files.get(&item.target).iter().for_each(|earlier| run.clash(&earlier.path, &item.source.path));
-                files.insert(item.target, item.source);
+                files.get(&item.target).iter().for_each(|earlier| run.clash(&earlier.source.path, &item.source.path));
+                files.insert(item.target.clone(), item);
             }
             Ok(())
         };
@@ -209,76 +217,113 @@ impl<'a> Get<'a> {
 
     async fn download_all(&mut self) -> Result<()> {
         let files = std::mem::take(&mut self.files);
-        let attrs = files.values().map(|file| &file.entry.attr).filter(|attr| attr.kind == FileKind::File);
-        let bytes = attrs.fold(0, |sum, attr| attr.size.saturating_add(sum));
-        let bar = self.run.reporter.progress(Work::Transfer { files: files.len(), bytes });
-        let download = async |(target, file): (&Path, &Entry)| {
-            let mut attempts = 1;
-            loop {
-                match self.download(target, file, &bar).await {
-                    Err(error) if error.is::<Overwritten>() && attempts < MAX_ATTEMPTS => attempts += 1,
-                    Err(error) if error.is::<io::Error>() => return Err(error.context(unwritable(target))),
-                    result => return result.map_err(|error| with_path(&file.path, error)),
-                }
+        let mut newer = self.download_each(files.values().collect(), IfNewer::Postpone).await?;
+        if !newer.is_empty() {
+            newer.sort_by_key(|file| &file.target);
+            let names = String::from_iter(newer.iter().map(|file| format!("\n  {}", shown(&file.target))));
+            let loss = format!("-u replaces these newer local files, which --keep-newer would keep:{names}");
+            if self.run.reporter.confirm(loss).await? {
+                self.download_each(newer, IfNewer::Replace).await?;
+            } else {
+                newer.iter().for_each(|_| self.options.skip(0, &ProgressBar::hidden()));
             }
-        };
-        let downloaded =
-            self.run.each(files.iter().map(|(target, file)| (target.as_path(), &file.entry)), download).await;
+        }
         if !self.options.dry_run {
             BTreeSet::from_iter(files.keys().map(|target| dir_of(target))).into_iter().for_each(remove_expired);
         }
-        downloaded.map(drop)
+        Ok(())
     }
 
-    async fn download(&self, target: &Path, Entry { tree, path, attr }: &Entry, bar: &ProgressBar) -> Result<()> {
-        let existing = fs::symlink_metadata(target).ok().filter(|meta| !meta.is_symlink());
+    /// Returns the postponed files.
+    async fn download_each<'f>(&self, files: Vec<&'f Item>, if_newer: IfNewer) -> Result<Vec<&'f Item>> {
+        let attrs = files.iter().map(|file| &file.source.entry.attr).filter(|attr| attr.kind == FileKind::File);
+        let bytes = attrs.fold(0, |sum, attr| attr.size.saturating_add(sum));
+        let bar = self.run.reporter.progress(Work::Transfer { files: files.len(), bytes });
+        let download = async |file: &'f Item| {
+            let mut attempts = 1;
+            let result = loop {
+                match self.update(file, if_newer, &bar).await {
+                    Err(error) if error.is::<Overwritten>() && attempts < MAX_ATTEMPTS => attempts += 1,
+                    Err(error) if error.is::<io::Error>() => return Err(error.context(unwritable(&file.target))),
+                    result => break result.map_err(|error| with_path(&file.source.entry.path, error)),
+                }
+            };
+            file.source.unless_vanished(result).await
+        };
+        Ok(self.run.each(files, download).await?.into_iter().flatten().collect())
+    }
+
+    /// Brings one target up to date. Returns the file if it is postponed.
+    async fn update<'f>(&self, file: &'f Item, if_newer: IfNewer, bar: &ProgressBar) -> Result<Option<&'f Item>> {
+        let Item { source, target, is_new } = file;
+        let Entry { tree, path, attr } = &source.entry;
+        let options = self.options;
+        // A dry run has left any symlink that a directory above this file would replace.
+        let found = fs::symlink_metadata(target).ok().filter(|_| !(*is_new && options.dry_run));
+        let existing = found.as_ref().filter(|meta| !meta.is_symlink());
         ensure!(
-            existing.as_ref().is_none_or(|meta| meta.is_file()),
+            existing.is_none_or(|meta| meta.is_file()),
             "{} is not a file; refusing to overwrite it",
             shown(target)
         );
-        let scratch = Scratch(target.with_file_name(format!("{TEMPORARY_PREFIX}{}", proto::SessionId::random())));
-        if attr.kind == FileKind::Symlink {
-            let link = tree.readlink(attr.ino).await?;
-            if tree.is_past()
-                && may_link_to_share(attr)
-                && let Some(warning) = unfollowed_warning(&link)
-            {
-                self.run.reporter.notice(warning);
-            }
-            if self.options.update && fs::read_link(target).is_ok_and(|old| *old.as_os_str().as_bytes() == *link) {
-                self.options.skip(0, bar);
-                return Ok(self.keep_mtime(target, attr)?);
-            }
-            if self.options.dry_run {
-                self.options.count(target, target.symlink_metadata().is_ok(), 0);
-                return Ok(());
-            }
-            std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
-            return self.install(&scratch.0, target, attr);
+        let is_newer = found.as_ref().is_some_and(|meta| mtime_of(meta) > attr.mtime);
+        if is_newer && options.keep_newer {
+            options.skip(attr.size, bar);
+            return Ok(None);
         }
+        let link = if attr.kind == FileKind::Symlink { Some(self.read_link(&source.entry).await?) } else { None };
         let allowance = &self.flow.admit(attr.size).await;
-        let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
         let download = Download { tree, path, ino: attr.ino, allowance, progress: bar };
-        if self.options.update
-            && existing.is_some()
-            && let Ok(local) = fs::File::open(target)
-            && download.equals(attr, &local).await?
+        let is_equal = match &link {
+            _ if !options.update || found.is_none() || if_newer == IfNewer::Replace => false,
+            Some(link) => fs::read_link(target).is_ok_and(|old| old.as_os_str() == link),
+            None => match existing.and_then(|_| fs::File::open(target).ok()) {
+                Some(local) => download.equals(attr, &local).await?,
+                None => false,
+            },
+        };
+        let mode = existing.filter(|_| link.is_none()).and_then(|old| carried_mode(options, source, old));
+        if is_equal {
+            options.skip(attr.size, bar);
+            self.keep_mtime(target, attr)?;
+        } else if options.dry_run {
+            options.count(target, found.is_some(), attr.size);
+        } else if options.update && is_newer && existing.is_some() && if_newer == IfNewer::Postpone {
+            return Ok(Some(file));
+        } else if let Some(link) = link {
+            let scratch = Scratch::beside(target);
+            std::os::unix::fs::symlink(link, &scratch.0)?;
+            self.install(&scratch.0, target, attr)?;
+        } else {
+            // The new content inherits the old file's mode, and each content must stay as private as it was.
+            set_mode(self.run, target, mode.zip(existing).map(|(mode, old)| mode & old.mode()));
+            self.download(&download, target, attr, existing.is_some()).await?;
+        }
+        set_mode(self.run, target, mode);
+        Ok(None)
+    }
+
+    async fn read_link(&self, Entry { tree, attr, .. }: &Entry) -> Result<OsString> {
+        let link = tree.readlink(attr.ino).await?;
+        if tree.is_past()
+            && may_link_to_share(attr)
+            && let Some(warning) = unfollowed_warning(&link)
         {
-            self.options.skip(attr.size, bar);
-            return Ok(self.keep_mtime(target, attr)?);
+            self.run.reporter.notice(warning);
         }
-        if self.options.dry_run {
-            self.options.count(target, existing.is_some(), attr.size);
-            return Ok(());
-        }
+        Ok(OsStr::from_bytes(&link).to_owned())
+    }
+
+    async fn download(&self, download: &Download<'_>, target: &Path, attr: &Attr, replaces: bool) -> Result<()> {
+        let scratch = Scratch::beside(target);
+        let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
         let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
             Some(partial) => {
-                let filled = Box::pin(self.fill_and_sign(&download, &partial)).await;
+                let filled = Box::pin(self.fill_and_sign(download, &partial)).await;
                 (filled, partial)
             }
             None => {
-                let mode = if existing.is_some() { 0o600 } else { remote_mode(attr) };
+                let mode = if replaces { 0o600 } else { remote_mode(attr) };
                 let (read, partial) = download.create(&scratch.0, mode).await?;
                 (Ok(read), partial)
             }
@@ -350,7 +395,7 @@ async fn prepare(run: &Run<'_>, item: Item, displaced: &RefCell<Vec<Item>>) -> R
         options.skip(0, &ProgressBar::hidden());
         return Ok(Visited::leaf(None));
     }
-    if is_dir != has_dir && existing.is_some_and(|meta| !meta.is_symlink()) {
+    if is_dir != has_dir && existing.as_ref().is_some_and(|meta| !meta.is_symlink()) {
         let problem = if is_dir { "directory" } else { "file" };
         ensure!(run.displace(source, target).await?, "{} is not a {problem}; refusing to overwrite it", shown(target));
         displaced.borrow_mut().push(item);
@@ -359,8 +404,9 @@ async fn prepare(run: &Run<'_>, item: Item, displaced: &RefCell<Vec<Item>>) -> R
     if !is_dir {
         return Ok(Visited::leaf(Some(item)));
     }
-    if has_dir {
-        run.mirror.add_dir(&source.scope, &source.path, target, None);
+    if let Some(old) = existing.filter(|_| has_dir) {
+        // Before the directory gets new files, which its old mode may expose.
+        set_mode(run, target, carried_mode(options, source, &old));
     } else {
         if !options.dry_run {
             create_dir(target, &source.entry.attr)?;
@@ -373,7 +419,27 @@ async fn prepare(run: &Run<'_>, item: Item, displaced: &RefCell<Vec<Item>>) -> R
         is_new: !has_dir,
     };
     let children = run.children(source, target).await?.into_iter().map(child).collect();
+    if has_dir {
+        run.mirror.add_dir(&source.scope, &source.path, target, None);
+    }
     Ok(Visited { output: Some(item), children })
+}
+
+/// The new mode of the existing target `old`, if a mirror changes it. The umask limits only the bits that it adds.
+fn carried_mode(options: Options<'_>, source: &Source, old: &fs::Metadata) -> Option<u32> {
+    let mode = remote_mode(&source.entry.attr) | if old.is_dir() { 0o700 } else { 0 };
+    let carry = |mode| options.carried_mode(old.mode(), mode, source.is_top_dir());
+    // Reading the umask takes time, so unchanged files avoid it.
+    carry(mode).and_then(|_| carry(mode & (old.mode() | !umask())))
+}
+
+/// Some filesystems have no modes, so a failure is only a warning.
+fn set_mode(run: &Run<'_>, target: &Path, mode: Option<u32>) {
+    if let Some(mode) = mode
+        && let Err(error) = fs::set_permissions(target, fs::Permissions::from_mode(mode))
+    {
+        run.reporter.notice(format!("warning: cannot give {} the mode {mode:o}: {error}", shown(target)));
+    }
 }
 
 /// The creation time tells a new directory from a deleted one with the same inode number.
@@ -416,6 +482,12 @@ fn unwritable(target: &Path) -> String {
 
 /// Removes a download that cannot resume.
 struct Scratch(PathBuf);
+
+impl Scratch {
+    fn beside(target: &Path) -> Scratch {
+        Scratch(target.with_file_name(format!("{TEMPORARY_PREFIX}{}", proto::SessionId::random())))
+    }
+}
 
 impl Drop for Scratch {
     fn drop(&mut self) {

@@ -1,17 +1,20 @@
 //! `--delete`: removes from a transfer's target directories what their sources lack.
 //!
-//! It runs after the files are copied, and only if no path has failed. It follows no symlink and enters no share,
-//! mount or synced folder by itself. An excluded path stays, and so do the directories that lead to it.
+//! It runs after the files are copied, and only if no path has failed, except by vanishing. It follows no symlink and
+//! enters no share, mount or synced folder by itself. A path that the filter omits stays, and so do the directories
+//! that lead to it.
 
+use super::mass_deletion::is_mass_deletion;
 use super::own_files::STATE_DIR;
 use super::run::{Run, Scope};
-use super::{Action, dir_of};
-use crate::remote::{RESTORE_PREFIX, RemoteError, Tree, Visited, is_moved, is_temporary, walk};
-use anyhow::{Context, Result};
+use super::{Action, Filter, dir_of, mtime_of};
+use crate::remote::place::{linked_path, may_link_to_share};
+use crate::remote::{RESTORE_PREFIX, RemoteError, Tree, Visited, is_moved, is_temporary, pipeline, walk};
+use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
-use proto::Ino;
 use proto::message::{Attr, Delete, FileKind, Op};
+use proto::{Ino, Name, Time};
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +53,13 @@ struct Dir {
 /// An entry of a [`Dir`].
 enum Stored {
     Local(Box<Metadata>),
-    Remote { tree: Tree, attr: Box<Attr>, delete: Delete },
+    /// `share` is the escaped path of the share that it links to.
+    Remote {
+        tree: Tree,
+        attr: Box<Attr>,
+        delete: Delete,
+        share: Option<String>,
+    },
 }
 
 impl Mirror {
@@ -58,7 +67,8 @@ impl Mirror {
         Mirror { is_on: is_on.into(), ..Mirror::default() }
     }
 
-    /// Adds a target directory that existed before the command. It is local unless `remote` is given.
+    /// Adds a target directory that existed before the command, once its source is listed. It is local unless `remote`
+    /// is given.
     pub fn add_dir(&self, scope: &Rc<Scope>, source: &Path, target: &Path, remote: Option<(&Tree, Ino)>) {
         if self.is_on.get() {
             let remote = remote.map(|(tree, ino)| (tree.clone(), ino));
@@ -90,7 +100,7 @@ impl Mirror {
             return Ok(());
         }
         let (dirs, mut extras, mut spared) = (self.dirs.take(), Extras::new(), BTreeSet::<PathBuf>::new());
-        if !run.failures.is_empty() {
+        if run.failures.is_serious() {
             let outcome = if run.options.dry_run { "extra files are not listed" } else { "nothing was deleted" };
             run.reporter.notice(format!("{outcome}, because a path has failed"));
             return Ok(());
@@ -110,6 +120,9 @@ impl Mirror {
         };
         walk(dirs, &ProgressBar::hidden(), visit, add).await?;
         extras.retain(|target, _| !spared.contains(target));
+        if run.failures.check(Mirror::confirm(&extras, run).await)?.is_none() {
+            return Ok(());
+        }
         let displaced = self.displaced.take();
         let (in_the_way, rest): (Extras, Extras) =
             extras.into_iter().partition(|(target, _)| target.ancestors().any(|path| displaced.contains(path)));
@@ -117,10 +130,36 @@ impl Mirror {
         Mirror::remove_all(&in_the_way, run).await
     }
 
+    /// Fails unless `--max-delete` or the user allows these deletions. It asks when sync would.
+    async fn confirm(extras: &Extras, run: &Run<'_>) -> Result<()> {
+        let options = run.options;
+        let files = extras.values().filter(|extra| !extra.is_dir()).count() as u64;
+        if let Some(max) = options.max_delete {
+            let plural = if files == 1 { "" } else { "s" };
+            let excess = format!("--delete would remove {files} file{plural}, and --max-delete allows {max}");
+            ensure!(files <= max || options.dry_run, "nothing was deleted: {excess}; --dry-run lists them");
+            if files > max {
+                run.reporter.notice(format!("a real run would delete nothing: {excess}"));
+            }
+            return Ok(());
+        }
+        let total = files + options.totals.map_or(0, |totals| totals.replaced.get() + totals.skipped.get());
+        let mut losses = Vec::new();
+        if is_mass_deletion(files, total) {
+            losses.push(format!("{files} of the target's {total} files"));
+        }
+        losses.extend(extras.values().filter_map(Stored::share).map(|share| format!("the link to the share {share}")));
+        if !losses.is_empty() && !options.dry_run {
+            let loss = format!("--delete removes {}; --max-delete N sets a limit", losses.join(", and "));
+            ensure!(run.reporter.confirm(loss).await?, "nothing was deleted; --dry-run lists the extra files");
+        }
+        Ok(())
+    }
+
     /// Deletes the entries that [`Mirror::make_room`] has left.
     pub async fn delete(&self, run: &Run<'_>) -> Result<()> {
         let extras = self.extras.take();
-        if !extras.is_empty() && !run.failures.is_empty() {
+        if !extras.is_empty() && run.failures.is_serious() {
             run.reporter.notice("the extra files stay, because a path has failed".to_owned());
             return Ok(());
         }
@@ -143,6 +182,9 @@ impl Mirror {
                 extra.remove(target).await.inspect_err(keep_above)?;
             }
             run.options.report(Action::Delete, target, extra.is_dir());
+            if let Some(totals) = run.options.totals.filter(|_| !extra.is_dir()) {
+                totals.deleted.update(|files| files + 1);
+            }
             Ok(())
         };
         for batch in extras.chunk_by(|a, b| step(a) == step(b)) {
@@ -164,15 +206,17 @@ impl Mirror {
             let (is_protected, remote) = match &stored {
                 Stored::Local(meta) => (respelled.contains(&meta.ino()) || dir.scope.is_own_file(&target, meta), None),
                 Stored::Remote { tree, attr, .. } => {
-                    // A link to a share stands for a directory.
-                    let is_excluded_share = attr.kind == FileKind::Symlink
-                        && run.options.excludes(&dir.scope.top, &source, true)
-                        && tree.is_share_link(attr).await?;
+                    // A link to a share stands for a directory, in which the filter may omit files.
+                    let is_excluded_share = stored.share().is_some()
+                        && (run.options.excludes(&dir.scope.top, &source, true)
+                            || run.options.filter.is_some_and(Filter::picks_files));
                     (is_excluded_share || self.sources.borrow().contains(&attr.ino), Some((tree.clone(), attr.ino)))
                 }
             };
             let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
+            let (size, mtime) = stored.size_and_mtime();
             let stays = is_protected
+                || !stored.is_dir() && !run.options.picks(&dir.scope.top, &source, size, mtime)
                 || is_in_use
                 || dir.scope.is_own_path(&source)
                 || run.options.excludes(&dir.scope.top, &source, stored.is_dir());
@@ -203,13 +247,14 @@ impl Dir {
             let stored = |entry: fs::DirEntry| Ok((entry.file_name(), Stored::Local(Box::new(entry.metadata()?))));
             return fs::read_dir(&self.target)?.map(|entry| stored(entry?)).collect();
         };
-        let entries = tree.entries(*dir).await?.into_iter().map(|(name, attr)| {
+        let stored = async |(name, attr): (Name, Attr)| {
+            let share = if may_link_to_share(&attr) { linked_path(&tree.readlink(attr.ino).await?) } else { None };
             let (dir, file_name) = (*dir, OsStr::from_bytes(name.as_bytes()).to_owned());
             let delete =
                 if attr.kind == FileKind::Dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-            (file_name, Stored::Remote { tree: tree.clone(), attr: Box::new(attr), delete })
-        });
-        Ok(entries.collect())
+            Ok((file_name, Stored::Remote { tree: tree.clone(), attr: Box::new(attr), delete, share }))
+        };
+        pipeline(tree.entries(*dir).await?.into_iter().map(&stored)).await
     }
 }
 
@@ -219,6 +264,17 @@ impl Stored {
             Stored::Local(meta) => meta.is_dir(),
             Stored::Remote { delete, .. } => matches!(delete, Delete::Rmdir { .. }),
         }
+    }
+
+    fn size_and_mtime(&self) -> (u64, Time) {
+        match self {
+            Stored::Local(meta) => (meta.len(), mtime_of(meta)),
+            Stored::Remote { attr, .. } => (attr.size, attr.mtime),
+        }
+    }
+
+    fn share(&self) -> Option<&str> {
+        if let Stored::Remote { share, .. } = self { share.as_deref() } else { None }
     }
 
     /// Says what a local directory is, if deletions in it would reach a tree that the command does not name.

@@ -126,6 +126,7 @@ pub async fn put(
     let mut inside = is_inside(to, found.as_ref().map(|_| dir.is_some()), kind, command.run.options)?;
     let has_names = entries.iter().all(|entry| entry.stream.is_none_or(|stream| stream == Stream::Special));
     ensure!(!inside || has_names, "{}: specify a target file name", shown(to));
+    command.run.note_targets(sources, kind, to.as_ref(), inside);
 
     let mut put = Put::new(&command, remote);
     if found.is_none() && kind == Sources::Dir && !inside && !options.dry_run {
@@ -247,8 +248,11 @@ impl<'a> Put<'a> {
         if self.command.mover.is_some() && !self.options.dry_run {
             let durability = Durability::new(self.remote.client.clone()).await.map_err(RemoteError::call(to))?;
             self.run.each(&self.files, async |file| moving::move_file(&self, &durability, file, &bar).await).await?;
+        } else if self.command.mover.is_some() {
+            self.run.each(&self.files, async |(place, file)| moving::preview(&self, place, file).await).await?;
         } else {
-            self.run.each(&self.files, async |(place, file)| self.upload(place, file, &bar).await).await?;
+            let upload = async |(place, file): (_, &Entry)| file.unless_vanished(self.upload(place, file, &bar).await);
+            self.run.each(&self.files, upload).await?;
         }
         Ok(())
     }
@@ -275,12 +279,17 @@ impl<'a> Put<'a> {
         if old.as_ref().is_some_and(|old| old.kind == FileKind::Dir) {
             return self.displace(file.clone(), Refusal::IsDirectory);
         }
-        let old = old.filter(|_| self.options.update);
+        let is_newer = file.stream.is_none() && old.as_ref().is_some_and(|old| old.mtime > mtime_of(&file.meta));
+        if is_newer && self.options.keep_newer {
+            return skip();
+        }
+        let replaced = old.as_ref();
+        let old = replaced.filter(|_| self.options.update);
         let published = if let Some(stream) = file.stream {
-            let target = self.target_of(place, file, exists)?;
+            let target = self.target_of(place, file, replaced)?;
             self.unless_dry(Box::pin(self.send_stream(source, stream, &target, path))).await
         } else if file.meta.is_symlink() {
-            let target = self.target_of(place, file, exists)?;
+            let target = self.target_of(place, file, replaced)?;
             let link = fs::read_link(source).with_context(|| unreadable(source))?.into_os_string();
             if let Some(old) = old.filter(|old| old.kind == FileKind::Symlink)
                 && target.mtime.is_none_or(|mtime| mtime == old.mtime)
@@ -295,12 +304,12 @@ impl<'a> Put<'a> {
             let local = local.with_context(|| unreadable(source))?;
             let file = &Entry { meta: local.metadata().with_context(|| unreadable(source))?, ..file.clone() };
             ensure!(file.meta.is_file(), "{} is not a file", shown(source));
-            if let Some(old) = &old
+            if let Some(old) = old
                 && self.keep_if_equal(file, &local, old, &self.flow.admit(size).await).await?
             {
                 return skip();
             }
-            self.unless_dry(self.send_file(file, &local, &self.target_of(place, file, exists)?, bar)).await
+            self.unless_dry(self.send_file(file, &local, &self.target_of(place, file, replaced)?, bar)).await
         };
         published?.iter().for_each(|size| self.options.count(path, exists, *size));
         Ok(())
@@ -321,7 +330,7 @@ impl<'a> Put<'a> {
         Ok(())
     }
 
-    /// Whether `old` has the content of `local`. If so, `--preserve` sets its time.
+    /// Whether `old` has the content of `local`. If so, `--preserve` sets its time and mode.
     async fn keep_if_equal(
         &self,
         file: &Entry,
@@ -333,8 +342,9 @@ impl<'a> Put<'a> {
         let is_equal =
             Download { tree: self.remote, path, ino: old.ino, allowance, progress }.equals(old, local).await?;
         local.rewind().with_context(|| unreadable(&file.source))?;
-        if is_equal && self.options.preserve && !self.options.dry_run && old.mtime != mtime {
-            let change = AttrChange { mtime: Some(mtime), ..AttrChange::default() };
+        if is_equal && self.options.preserve && !self.options.dry_run {
+            let mtime = Some(mtime).filter(|mtime| *mtime != old.mtime);
+            let change = AttrChange { mtime, mode: self.carried_mode(file, old)?, ..AttrChange::default() };
             self.uploader.set_attributes(old.ino, change).await.map_err(RemoteError::call(path))?;
         }
         Ok(is_equal)
@@ -407,11 +417,29 @@ impl<'a> Put<'a> {
         self.uploader.send(target, key, source, next, allowance, bar).await
     }
 
-    fn target_of(&self, (dir, name): &(Ino, Name), file: &Entry, exists: bool) -> Result<Target> {
+    fn target_of(&self, (dir, name): &(Ino, Name), file: &Entry, old: Option<&Attr>) -> Result<Target> {
         let mtime = (self.options.preserve && file.stream.is_none()).then(|| mtime_of(&file.meta));
-        let inherit = if exists { Inherit::All } else { Inherit::Nothing };
+        let carried = old.map(|old| self.carried_mode(file, old)).transpose()?.flatten();
+        let (inherit, mode) = match carried {
+            Some(mode) => (Inherit::AllButMode, mode),
+            None if old.is_some() => (Inherit::All, file.mode()?),
+            None => (Inherit::Nothing, file.mode()?),
+        };
         let overwrite = if self.options.no_clobber { Overwrite::Never } else { Overwrite::Always };
-        Ok(Target { dir: *dir, name: name.clone(), mode: file.mode()?, mtime, overwrite, inherit })
+        Ok(Target { dir: *dir, name: name.clone(), mode, mtime, overwrite, inherit })
+    }
+
+    /// The new mode of the existing target `old`, if a mirror changes it.
+    fn carried_mode(&self, source: &Entry, old: &Attr) -> Result<Option<u32>> {
+        let is_alike = match old.kind {
+            FileKind::File => source.meta.is_file() && source.stream.is_none(),
+            kind => kind == FileKind::Dir && source.meta.is_dir(),
+        };
+        if !is_alike || !self.options.preserve {
+            return Ok(None);
+        }
+        let is_top_dir = source.meta.is_dir() && (source.source == source.scope.top || old.ino == self.remote.root);
+        Ok(self.options.carried_mode(old.mode, source.mode()?, is_top_dir))
     }
 
     async fn existing(&self, place: &(Ino, Name), file: &Entry) -> Result<Option<Attr>> {

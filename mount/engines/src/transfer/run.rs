@@ -2,10 +2,11 @@
 
 use super::mirror::Mirror;
 use super::own_files::{self, Exclusions};
-use super::{Options, is_generated};
+use super::target::Sources;
+use super::{Options, TargetMode, is_generated};
 use crate::remote::place::{is_link_target, may_link_to_share};
-use crate::remote::{Entry, RemoteError, Tree, pipeline};
-use crate::report::{Failures, Reporter};
+use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, means_directory, pipeline};
+use crate::report::{Failures, Reporter, Vanished};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::StreamExt;
 use kfs_sys::text::{printable, shown};
@@ -67,6 +68,27 @@ impl Source {
     pub fn named(entry: Entry, path: &OsStr) -> Source {
         Source { entry, path: path.into(), scope: Scope::new(path, None, Options::default()), ancestors: Vec::new() }
     }
+
+    /// Whether this is a directory that the command names, or the root of a share.
+    pub fn is_top_dir(&self) -> bool {
+        self.entry.is_dir() && (self.path == self.scope.top || self.entry.attr.ino == self.entry.tree.root)
+    }
+
+    /// Marks the failure of an entry that was removed after it was listed.
+    pub async fn unless_vanished<T>(&self, result: Result<T>) -> Result<T> {
+        let Entry { tree, path, attr } = &self.entry;
+        match result {
+            Err(error)
+                if !is_connection_failure(&error)
+                    && !tree.is_past()
+                    && self.path != self.scope.top
+                    && matches!(tree.linked_inode(path, attr.ino).await, Ok(None)) =>
+            {
+                Err(error.context(Vanished(shown(&self.path))))
+            }
+            result => result,
+        }
+    }
 }
 
 impl<'a> Run<'a> {
@@ -101,23 +123,61 @@ impl<'a> Run<'a> {
             ),
             _ => bail!("{name} is not a file"),
         }
-        Ok(self.is_copyable(&entry).then(|| Source::named(entry, &path)))
+        let is_copied = self.picks(path.as_ref(), path.as_ref(), &entry) && self.is_copyable(&entry);
+        Ok(is_copied.then(|| Source::named(entry, &path)))
+    }
+
+    fn picks(&self, top: &Path, path: &Path, entry: &Entry) -> bool {
+        entry.is_dir() || self.options.picks(top, path, entry.attr.size, entry.attr.mtime)
+    }
+
+    /// Notes where the command's sources go. `is_inside` is the result of the rule for targets.
+    pub fn note_targets(&self, sources: &[impl AsRef<Path>], kind: Sources, to: &Path, is_inside: bool) {
+        let Options { delete, update, target, totals, .. } = self.options;
+        let target_of =
+            |source: &Path| source.file_name().filter(|_| is_inside).map_or(to.into(), |name| to.join(name));
+        if let Some(totals) = totals {
+            totals.targets.borrow_mut().extend(sources.iter().map(|source| target_of(source.as_ref())));
+        }
+        // In rsync and rclone, these spellings make the target itself the copy.
+        if let (Sources::Dir, TargetMode::Auto, Some(source)) = (kind, target, sources.first().map(AsRef::as_ref))
+            && (delete || update && means_directory(source.as_os_str()))
+            && target_of(source) != to
+        {
+            let [source, copy, to] = [source, &target_of(source), to].map(shown);
+            self.reporter.notice(format!(
+                "the copy of {source} is {copy}, inside the target; -T makes {to} itself the copy, and -t confirms this"
+            ));
+        }
     }
 
     /// The entries to copy from a remote directory to `target`.
     pub async fn children(&self, dir: &Source, target: &Path) -> Result<Vec<(Name, Source)>> {
-        let listed = dir.entry.children().await.with_context(|| format!("cannot list {}", shown(&dir.path)))?;
+        let listed = dir.entry.children().await.with_context(|| format!("cannot list {}", shown(&dir.path)));
+        let listed = dir.unless_vanished(listed).await?;
         let own_ino = self.options.dereference.then_some(dir.entry.attr.ino);
         let ancestors = Vec::from_iter(dir.ancestors.iter().copied().chain(own_ino));
-        let select = async |(name, entry): (Name, Entry)| {
+        let select = async |(name, child): (Name, Child)| {
             let file_name = OsStr::from_bytes(name.as_bytes());
             self.mirror.keep(|| target.join(file_name));
-            let (path, entry) = (dir.path.join(file_name), self.follow(entry).await);
-            let is_dir = entry.as_ref().is_ok_and(Entry::is_dir);
-            if self.options.excludes(&dir.scope.top, &path, is_dir) || !is_dir && is_generated(name.as_bytes()) {
+            let path = dir.path.join(file_name);
+            let excludes = |is_dir: bool| {
+                self.options.excludes(&dir.scope.top, &path, is_dir) || !is_dir && is_generated(name.as_bytes())
+            };
+            // Only a symlink that is followed has to be opened to learn its type.
+            let is_followed =
+                self.options.dereference && child.listed.attr.kind == FileKind::Symlink && !child.is_dir();
+            if !is_followed && excludes(child.is_dir()) {
+                return Ok(None);
+            }
+            let entry = async { self.follow(child.open().await?).await }.await;
+            if is_followed && excludes(entry.as_ref().is_ok_and(Entry::is_dir)) {
                 return Ok(None);
             }
             let entry = entry?;
+            if !self.picks(&dir.scope.top, &path, &entry) {
+                return Ok(None);
+            }
             if dir.scope.is_own_path(&path) {
                 self.reporter.notice(own_files::notice(&path));
                 return Ok(None);

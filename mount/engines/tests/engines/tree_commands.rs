@@ -138,8 +138,8 @@ fn only_a_pause_or_another_change_in_the_tree_separates_two_deletions() {
                     let change = AttrChange { mode: Some(0o600), ..AttrChange::default() };
                     near.call(path("/t"), Op::Upload(Upload::Setattr { ino, change })).await?;
                 }
-                "rename" => near.rename(path("/t/b/c"), path("/t/a")).await?,
-                "move in" => near.rename(path("/outside"), path("/t/b/c")).await?,
+                "rename" => _ = near.rename(path("/t/b/c"), path("/t/a")).await?,
+                "move in" => _ = near.rename(path("/outside"), path("/t/b/c")).await?,
                 _ => {}
             }
             let second = near.session.mark_now().await?;

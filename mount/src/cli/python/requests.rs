@@ -139,7 +139,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         (Request::LocalMode { path, mode }, _) => return Ok(local_mode(&path.0, mode)?.into()),
         (Request::Inherit { path }, _) => inherit(&path.0, &channel.receive_file()?)?,
         (Request::Walk { path, depth, at }, _) => {
-            for entries in view(at).walk(path.0, depth.unwrap_or(usize::MAX))?.chunks(ENTRIES_PER_PART) {
+            for entries in view(at).walk_past_locks(&path.0, depth.unwrap_or(usize::MAX))?.chunks(ENTRIES_PER_PART) {
                 let part = Value::from_iter(entries.iter().map(|(path, metadata)| describe(path, metadata)));
                 channel.send(&json!({ "part": part }), &[])?;
             }

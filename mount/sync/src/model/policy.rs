@@ -6,11 +6,10 @@ use kfs_engines::transfer::is_large;
 use kfs_engines::transfer::own_files;
 use std::time::Duration;
 
+pub use kfs_engines::transfer::mass_deletion::{FEW_FILES, is_many, is_mass_deletion};
+
 /// Deletions within this time add up to a hold.
 pub const WINDOW: Duration = Duration::from_secs(600);
-/// Up to this many files may be more than half of the folder.
-pub const FEW_FILES: u64 = 10;
-const MAX_FILES: u64 = 1000;
 
 /// The temporary names of transfers, `restore` and `share`.
 const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, RESTORE_PREFIX, MOVED_PREFIX];
@@ -94,11 +93,6 @@ pub fn originals(path: &RelPath) -> impl Iterator<Item = RelPath> {
 /// Moving a file there is a file manager's way to delete it.
 pub fn is_desktop_trash(dir: &RelPath) -> bool {
     dir.name() == b".Trash" || dir.name().starts_with(b".Trash-") || dir.as_path().ends_with(".local/share/Trash")
-}
-
-/// Whether deleting `files` of `total` needs the user's decision.
-pub fn is_many(files: u64, total: u64) -> bool {
-    files > MAX_FILES || files > FEW_FILES && 2 * files > total
 }
 
 /// Whether programs delete this file in their normal work. A stale lock or journal blocks its file or rolls it back.

@@ -94,7 +94,7 @@ async fn copies(tree: &Tree, root: &OsStr, secret: &RelPath) -> Result<Vec<(RelP
 }
 
 async fn children(path: &RelPath, dir: &Entry) -> Result<Vec<(RelPath, Entry)>> {
-    Ok(dir.children().await?.into_iter().map(|(name, child)| (path.join(name.as_bytes()), child)).collect())
+    Ok(dir.children().await?.into_iter().map(|(name, child)| (path.join(name.as_bytes()), child.listed)).collect())
 }
 
 async fn advice(file: &Entry) -> String {

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::model::{FEW_FILES, RelPath, WINDOW, is_many};
+use crate::model::{FEW_FILES, RelPath, WINDOW, is_many, is_mass_deletion};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -191,7 +191,7 @@ impl Guard {
         let mut shares = self.pending.iter().filter(|(_, kind)| **kind == Deletion::Share);
         let is_mass = files > 0 && self.holds_everything
             || is_many(files, left)
-            || files > 1 && files >= total
+            || is_mass_deletion(files, total)
             || shares.any(|(share, _)| count_files(share.below(&self.pending)) > 0);
         let adds_up = older > 0 && is_many(older + earlier, left + earlier);
         if is_mass || adds_up {

@@ -133,6 +133,7 @@ fn can_borrow(call: &Call) -> bool {
         }
         // These resolve a path. A walk would take leases on the whole tree.
         Call::Request(Op::View(View::Lookup { .. } | View::Getattr { .. } | View::Readlink { .. }), None) => true,
+        Call::Request(Op::View(View::Xattrs { .. }), None) => true,
         Call::Request(Op::View(_), Some(extension)) => matches!(
             extension,
             Extension::Barrier

@@ -5,7 +5,7 @@ use crate::remote::entry::OPENS_IN_FLIGHT;
 use crate::remote::place::{
     ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate, may_link_to_share,
 };
-use crate::remote::session::{Session, SessionError};
+use crate::remote::session::{Cause, Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
@@ -65,9 +65,12 @@ impl Tree {
         match place {
             Place::Home => Ok(self.clone()),
             Place::Directory(_) => Err(RemoteError::OutsideShares { path: shown(path) }),
-            Place::Share { share, depth } => {
-                self.in_share(share.namespace, depth).await.map_err(RemoteError::call(path))
-            }
+            Place::Share { share, depth } => self.in_share(share.namespace, depth).await.map_err(|error| match error {
+                SessionError::Failed(why) if !matches!(why.cause, Cause::Transient) => {
+                    RemoteError::LockedShare { path: shown(path), why: SessionError::Failed(why) }
+                }
+                error => RemoteError::call(path)(error),
+            }),
         }
     }
 

@@ -2,14 +2,15 @@
 
 use super::{Put, source, unreadable};
 use crate::remote::{RemoteError, is_temporary, join, umask};
+use crate::report::Vanished;
 use crate::transfer::attributes::local_mode;
 use crate::transfer::run::{LOOP, Run, Scope};
 use crate::transfer::stream::{Stream, followed};
 use crate::transfer::unfinished::Unfinished;
-use crate::transfer::{Action, STANDARD, own_files};
+use crate::transfer::{Action, STANDARD, mtime_of, own_files};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_sys::text::shown;
-use proto::message::{FileKind, Refusal};
+use proto::message::{Attr, AttrChange, FileKind, Refusal};
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirEntry, Metadata};
@@ -51,6 +52,9 @@ impl Entry {
         }
         ensure!(options.recursive || !meta.is_dir(), "{name} is a directory; -r copies directories");
         ensure!(options.recursive || meta.is_file() || stream.is_some(), "{name} is not a file");
+        if !meta.is_dir() && stream.is_none() && !options.picks(source, source, meta.len(), mtime_of(&meta)) {
+            return Ok(None);
+        }
         if meta.is_symlink() {
             run.reporter
                 .notice(format!("{name} is a symlink, so only the link is stored; -L uploads what it leads to"));
@@ -58,6 +62,11 @@ impl Entry {
         let scope = Scope::new(source, meta.is_dir().then_some(source), options);
         let (source, target) = (source.to_owned(), target.to_owned());
         Ok(Some(Entry { source, meta, stream, target, is_new: false, scope, ancestors: Vec::new() }))
+    }
+
+    /// Marks the failure of an entry that was removed after it was listed.
+    pub fn unless_vanished<T>(&self, result: Result<T>) -> Result<T> {
+        if self.source == self.scope.top { result } else { unless_vanished(&self.source, result) }
     }
 
     pub fn mode(&self) -> Result<u32> {
@@ -123,7 +132,10 @@ impl Put<'_> {
         entry.is_new = existing.is_none();
         match existing {
             None => self.add_tree(self.create_path(&entry.target, entry.mode()?).await?, entry).await,
-            Some(attr) if attr.kind == FileKind::Dir => self.add_tree(attr.ino, entry).await,
+            Some(attr) if attr.kind == FileKind::Dir => {
+                self.carry_dir_mode(&entry, &attr).await?;
+                self.add_tree(attr.ino, entry).await
+            }
             Some(attr) if self.remote.is_share_link(&attr).await? => {
                 self.command.shared.borrow_mut().push(entry);
                 Ok(())
@@ -137,10 +149,11 @@ impl Put<'_> {
         while !level.is_empty() {
             let mut subdirs = Vec::new();
             for (ino, dir) in level {
+                let Some(children) = run.failures.check(dir.unless_vanished(self.list(&dir)))? else { continue };
                 if !dir.is_new {
                     run.mirror.add_dir(&dir.scope, &dir.source, dir.target.as_ref(), Some((self.remote, ino)));
                 }
-                for child in run.failures.check(self.list(&dir))?.into_iter().flatten() {
+                for child in children {
                     match run.failures.check(self.child(&dir, &child))?.flatten() {
                         Some((name, entry)) if entry.meta.is_dir() => subdirs.push(((ino, name), entry)),
                         Some((name, entry)) => _ = run.failures.check(self.add_file((ino, name), entry))?,
@@ -151,7 +164,11 @@ impl Put<'_> {
                     self.command.dirs.borrow_mut().push((self.uploader.clone(), ino, dir));
                 }
             }
-            let created = run.each(subdirs, async |(place, dir)| self.mkdir(place, dir).await).await?;
+            let mkdir = async |(place, dir): (_, Entry)| {
+                let source = dir.source.clone();
+                unless_vanished(&source, self.mkdir(place, dir).await)
+            };
+            let created = run.each(subdirs, mkdir).await?;
             level = created.into_iter().flatten().collect();
         }
         Ok(())
@@ -187,8 +204,11 @@ impl Put<'_> {
         let meta = match if follows { fs::metadata(&source) } else { child.metadata() } {
             // Programs rename files in an outbox at any time.
             Err(error) if error.kind() == ErrorKind::NotFound && moves => return Ok(None),
-            meta => meta.with_context(|| unreadable(&source))?,
+            meta => unless_vanished(&source, meta.with_context(|| unreadable(&source)))?,
         };
+        if !meta.is_dir() && !options.picks(&scope.top, &source, meta.len(), mtime_of(&meta)) {
+            return Ok(None);
+        }
         if scope.is_own_path(&source)
             || scope.is_own_file(&source, &meta)
             || follows && options.own_files.is_some_and(|files| files.are_behind(&source))
@@ -235,7 +255,10 @@ impl Put<'_> {
         };
         match existing {
             None => return Ok(Some((self.created(&dir.target, None), Entry { is_new: true, ..dir }))),
-            Some(attr) if attr.kind == FileKind::Dir => return Ok(Some((attr.ino, Entry { is_new: false, ..dir }))),
+            Some(attr) if attr.kind == FileKind::Dir => {
+                self.carry_dir_mode(&dir, &attr).await?;
+                return Ok(Some((attr.ino, Entry { is_new: false, ..dir })));
+            }
             Some(attr) if self.remote.is_share_link(&attr).await? => self.command.shared.borrow_mut().push(dir),
             // With --move, the files would otherwise stay without a word.
             Some(_) if self.options.no_clobber && self.command.mover.is_none() => {}
@@ -243,4 +266,15 @@ impl Put<'_> {
         }
         Ok(None)
     }
+
+    /// Runs before the directory gets new files, which its old mode may expose.
+    async fn carry_dir_mode(&self, dir: &Entry, old: &Attr) -> Result<()> {
+        let change = AttrChange { mode: self.carried_mode(dir, old)?, ..AttrChange::default() };
+        Ok(self.uploader.set_attributes(old.ino, change).await.map_err(RemoteError::call(&dir.target))?)
+    }
+}
+
+fn unless_vanished<T>(source: &Path, result: Result<T>) -> Result<T> {
+    let is_gone = || source.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+    result.map_err(|error| if is_gone() { error.context(Vanished(shown(source))) } else { error })
 }

@@ -11,7 +11,7 @@ use super::{Entry, Put};
 use crate::remote::{RemoteError, is_connection_failure};
 use crate::transfer::run::Run;
 use crate::transfer::upload::{Overwrite, Target};
-use crate::transfer::{STANDARD, age_of, dir_of, with_path};
+use crate::transfer::{Action, STANDARD, age_of, dir_of, with_path};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
@@ -21,6 +21,7 @@ use proto::{Ino, Name};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -96,6 +97,25 @@ pub(super) async fn move_file(
     Err(reason.context(unmovable(&file.source)))
 }
 
+/// [`move_file`] for a dry run.
+pub(super) async fn preview(put: &Put<'_>, place: &(Ino, Name), file: &Entry) -> Result<()> {
+    if put.options.no_clobber
+        && let Some(old) = put.existing(place, file).await?
+    {
+        let local = File::open(&file.source).with_context(|| unmovable(&file.source))?;
+        if !put.keep_if_equal(file, &local, &old, &put.flow.admit(file.meta.len()).await).await? {
+            return Err(differs(&file.target).context(unmovable(&file.source)));
+        }
+    }
+    put.upload(place, file, &ProgressBar::hidden()).await?;
+    put.options.report(Action::Delete, &file.source, false);
+    Ok(())
+}
+
+fn differs(target: &OsStr) -> anyhow::Error {
+    anyhow!("{} exists and differs; remove it, or omit -n", shown(target))
+}
+
 fn unmovable(source: &Path) -> String {
     format!("cannot move {}", shown(source))
 }
@@ -117,10 +137,10 @@ async fn transfer(
             options.skip(size, bar);
             chunks_of(put, path, old.ino).await?
         }
-        Some(_) if options.no_clobber => bail!("{} exists and differs; remove it, or omit -n", shown(path)),
+        Some(_) if options.no_clobber => bail!(differs(path)),
         _ => {
             let overwrite = if old.is_some() { Overwrite::Only(Expected::of(old.as_ref())) } else { Overwrite::Never };
-            let target = Target { overwrite, ..put.target_of(place, file, old.is_some())? };
+            let target = Target { overwrite, ..put.target_of(place, file, old.as_ref())? };
             let mut blocks = Blocks::new(&source.file, meta);
             let uploaded =
                 put.send(&target, size, Some(&source.file), async || Ok(blocks.read()?), &allowance, bar).await?;

@@ -1,0 +1,60 @@
+//! Selects the files of `put`, `get`, `cp`, `rm` and `compare` by name, size and age.
+
+use super::exclude::Pattern;
+use proto::Time;
+use std::path::Path;
+
+/// A file must pass every part. Only `exclude` applies to directories.
+#[derive(Default)]
+pub struct Filter {
+    /// If there are any, a file or a directory above it must match one.
+    pub include: Vec<Pattern>,
+    pub exclude: Vec<Pattern>,
+    pub min_bytes: Option<u64>,
+    pub max_bytes: Option<u64>,
+    pub min_mtime: Option<Time>,
+    pub max_mtime: Option<Time>,
+}
+
+impl Filter {
+    pub fn is_empty(&self) -> bool {
+        self.exclude.is_empty() && !self.picks_files()
+    }
+
+    /// Whether the filter names the files to take, instead of only those to leave.
+    pub fn picks_files(&self) -> bool {
+        let has_bounds = self.min_bytes.or(self.max_bytes).is_some() || self.min_mtime.or(self.max_mtime).is_some();
+        has_bounds || !self.include.is_empty()
+    }
+
+    /// `path` is the command's `source`, or starts with it.
+    pub fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
+        self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
+    }
+
+    /// Whether a file that is not excluded is selected.
+    pub fn picks(&self, source: &Path, path: &Path, size: u64, mtime: Time) -> bool {
+        let is_included = |path: &Path, is_dir| self.include.iter().any(|it| it.matches(source, path, is_dir));
+        let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(source) && *dir != source);
+        (self.include.is_empty() || is_included(path, false) || dirs.any(|dir| is_included(dir, true)))
+            && self.min_bytes.is_none_or(|min| size >= min)
+            && self.max_bytes.is_none_or(|max| size <= max)
+            && self.min_mtime.is_none_or(|min| mtime >= min)
+            && self.max_mtime.is_none_or(|max| mtime <= max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_include_covers_a_directory_below_the_source_but_not_the_source() {
+        let picks = |pattern: &str, path: &str| {
+            let filter = Filter { include: vec![pattern.parse().unwrap()], ..Filter::default() };
+            filter.picks("/etc/conf.d/".as_ref(), path.as_ref(), 0, Time::default())
+        };
+        assert!(picks("*.d", "/etc/conf.d/a.d") && picks("sub/", "/etc/conf.d/sub/deep/file"));
+        assert!(!picks("*.d", "/etc/conf.d/file") && !picks("etc", "/etc/conf.d/file"));
+    }
+}
