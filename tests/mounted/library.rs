@@ -15,7 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-fn access(user: &str) -> Access {
+pub fn access(user: &str) -> Access {
     Access {
         config: Some(shared().dir().join("config.toml")),
         brokers: Some(shared().broker.bootstrap()),

@@ -27,6 +27,7 @@ mod exerciser;
 mod file_commands;
 mod files;
 mod first_share;
+mod guarantees;
 mod guides;
 mod history_dir;
 mod holes;
