@@ -139,3 +139,19 @@ fn a_reset_at_a_terminal_asks_before_it_renews_received_shares() {
         assert_eq!(shared().kfs("asked", &["ls", "/Shared/askgiver/team"]).run().unwrap().code() == 0, opens);
     }
 }
+
+#[test]
+fn a_locked_share_fails_only_itself_and_is_not_opened_if_excluded() {
+    let [owner, member] = ["lockowner", "lockedout"].map(User::new);
+    owner.run("mkdir team; kfs share team lockedout", &[]);
+    member.run("mkdir -p d/{a,z}; touch d/{a,z}/f; ln -s .kfs-shared/lockowner/team d/team; kfs flush .", &[]);
+    reset_password("lockedout").finish().unwrap();
+    let body = r#"continues() { if kfs "$@" >out 2>log; then exit 1; fi; grep /d/team log; }
+        continues find /d; grep /d/z/f out
+        continues cp -r /d /copy; kfs stat /copy/{a,z}/f
+        kfs ls -R /d | grep -x /d/z:; kfs du /d
+        kfs get -r --exclude team/ /d got; kfs cp -rT /copy /d; kfs rm -r /d"#;
+    let mut shell = shared().shell(body).env("KFS_USER", "lockedout");
+    shell.command.current_dir(member.state.path());
+    shell.env("KFS_PASSWORD_FILE", shared().password_file("lockedout")).finish().unwrap();
+}
