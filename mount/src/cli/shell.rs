@@ -64,9 +64,9 @@ impl Shell<'_> {
             for line in lines.split(|byte| *byte == b'\n') {
                 let done = match syntax::parse(line) {
                     Ok(Line::Nothing) => continue,
-                    Ok(Line::Command(Command::Quit)) => break 'input,
+                    Ok(Line::Command(command)) if matches!(*command, Command::Quit) => break 'input,
                     Ok(Line::Help(text)) => outln!("{text}").map_err(anyhow::Error::from),
-                    Ok(Line::Command(command)) => Box::pin(self.execute(command)).await,
+                    Ok(Line::Command(command)) => Box::pin(self.execute(*command)).await,
                     Ok(Line::Plain(command)) => Box::pin(self.execute_plain(command)).await,
                     Err(reason) => Err(anyhow::anyhow!(reason)),
                 };

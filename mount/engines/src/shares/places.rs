@@ -120,7 +120,8 @@ impl Place {
 
     /// What is wrong if a directory has this place.
     pub fn problem(&self) -> String {
-        let (path, share) = (shown(&self.path), place::path_of(&self.share));
+        let path = shown(&self.path);
+        let share = place::path_of(&self.share);
         format!("{path} is a private directory in the place of the share {share}, so the members do not get its files")
     }
 

@@ -13,7 +13,7 @@ const PLAIN_COMMANDS: &str = "UPLOAD file [name], DOWNLOAD name [file], DELETE n
 pub enum Line {
     Nothing,
     Help(String),
-    Command(Command),
+    Command(Box<Command>),
     Plain(PlainCommand),
 }
 
@@ -73,7 +73,7 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
     match Command::try_parse_from(
         [OsString::from(name)].into_iter().chain(words(line, &['"', '\''])?.into_iter().skip(1)),
     ) {
-        Ok(command) => Ok(Line::Command(command)),
+        Ok(command) => Ok(Line::Command(Box::new(command))),
         Err(error) if error.use_stderr() => Err(error.to_string().trim_end().to_owned()),
         Err(help) => Ok(Line::Help(help.to_string().trim_end().to_owned())),
     }
@@ -98,7 +98,7 @@ fn parse_plain(words: &[OsString]) -> Result<Line, String> {
         ("DOWNLOAD", [name] | [name, _]) => PlainCommand::Download { name: name.clone(), file: args.get(1).cloned() },
         ("DELETE", [name]) => PlainCommand::Delete { name: name.clone() },
         ("VIEW", [] | [_]) => PlainCommand::View { name: args.first().cloned() },
-        ("EXIT", []) => return Ok(Line::Command(Command::Quit)),
+        ("EXIT", []) => return Ok(Line::Command(Box::new(Command::Quit))),
         ("UPLOAD" | "DOWNLOAD" | "DELETE" | "VIEW" | "EXIT", _) => return invalid("wrong arguments for"),
         _ => return invalid("unknown command"),
     }))
@@ -148,7 +148,7 @@ mod tests {
         );
         assert_eq!(plain("DOWNLOAD x/y z"), PlainCommand::Download { name: "x/y".into(), file: Some("z".into()) });
         assert_eq!(plain("View"), PlainCommand::View { name: None });
-        assert!(matches!(parse(b"exit\n"), Ok(Line::Command(Command::Quit))));
+        assert!(matches!(parse(b"exit\n"), Ok(Line::Command(command)) if matches!(*command, Command::Quit)));
     }
 
     #[test]
