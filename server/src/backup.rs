@@ -84,6 +84,7 @@ impl Backup {
     /// [`Backup::deregister`] if it fails or is cancelled.
     pub async fn run(&self, base: Option<Base>, progress: &Arc<Progress>) -> Result<Manifest> {
         let (dir, seeding) = (self.dir.clone(), progress.clone());
+        let run = base.as_ref().map_or(0, Base::next_run);
         let inherited = offload(move || base::seed(&dir, base.as_ref(), &seeding)).await??;
         let verified: BTreeSet<u64> = inherited.keys().copied().collect();
         self.copy(&verified, progress).await?;
@@ -114,7 +115,8 @@ impl Backup {
 
         let (dir, progress) = (self.dir.clone(), progress.clone());
         let manifest =
-            offload(move || Manifest::create(&dir, replayed.time, damage(&report), &inherited, &progress)).await??;
+            offload(move || Manifest::create(&dir, replayed.time, damage(&report), &inherited, run, &progress))
+                .await??;
         remove_working_files(&self.dir)?;
         let unix_s = replayed.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         if manifest.damage.is_none()
@@ -124,6 +126,18 @@ impl Backup {
             tracing::warn!("cannot report the backup to the servers: {error}; their metrics will not show it");
         }
         Ok(manifest)
+    }
+
+    /// Deletes the unfinished backup to free its space.
+    pub fn discard(&self) {
+        for path in ["state", "packs", "cluster.key", "recovery.pub"].map(|name| self.dir.join(name)) {
+            if let Err(error) = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
+                tracing::warn!("cannot delete {path:?}: {error}; delete it before the next backup");
+            }
+        }
+        if let Err(error) = remove_working_files(&self.dir) {
+            tracing::warn!("{error:#}; empty {:?} before the next backup", self.dir);
+        }
     }
 
     /// The id under which `kfs-server status` lists this backup.
@@ -173,7 +187,7 @@ impl Backup {
 }
 
 fn remove_working_files(dir: &Path) -> Result<()> {
-    for path in ["server.toml", "epoch", "lock", INCOMPLETE].map(|name| dir.join(name)) {
+    for path in ["server.toml", "epoch", "snapshot", "lock", INCOMPLETE].map(|name| dir.join(name)) {
         if path.exists() {
             fs::remove_file(&path).with_context(|| format!("cannot remove {path:?}"))?;
         }

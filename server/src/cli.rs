@@ -253,7 +253,8 @@ enum User {
     },
     /// Show or set the limit and the protection of a user's history.
     ///
-    /// Both also cover the shares that the user owns. Lowering the limit thins history at once.
+    /// Both also cover the shares that the user owns. Lowering the limit thins history at once, after a question on a
+    /// terminal.
     History(history::HistoryArgs),
     /// List all users with their files, history, snapshots and quota, the largest first.
     List(usage::ListArgs),

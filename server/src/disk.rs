@@ -8,6 +8,7 @@
 pub mod full;
 pub(crate) mod metadata;
 mod saved_hashes;
+pub(crate) mod shared;
 pub(crate) mod verified;
 
 use object_store::ObjectStore;

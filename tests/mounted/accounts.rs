@@ -194,3 +194,23 @@ fn revoking_a_device_prints_commands_that_undo_its_actions() {
     let admin = cluster.server_command(&["user", "devices", user, "revoke", "lost"]).finish().unwrap().text();
     assert!(admin.lines().skip(1).eq(shown.lines().skip(1)), "{admin}");
 }
+
+#[test]
+fn a_history_limit_that_erases_versions_asks_on_a_terminal_and_warns_a_script() {
+    let cluster = shared();
+    cluster.user_add_unprotected("typo").unwrap();
+    cluster.kfs("typo", &["put", "-", "/draft"]).input(&"draft".repeat(1000)).finish().unwrap();
+    cluster.kfs("typo", &["rm", "/draft"]).finish().unwrap();
+    let history =
+        |args: &[&str]| cluster.server_command(&[&["user", "history", "typo"], args].concat()).finish().unwrap();
+    let before = history(&[]).text();
+
+    let mut terminal = Command::new("script");
+    cluster.set_env(&mut terminal);
+    terminal.args(["-qec", r#"kfs-server user history typo --limit 50 --data "$DATA""#, "/dev/null"]);
+    let declined = command::run_with(terminal.env("DATA", cluster.data()), "n\n", COMMAND_BOUND).unwrap();
+    assert!(declined.code() == 1 && declined.text().contains("erases up to"), "{declined:?}");
+    assert_eq!(history(&[]).text(), before);
+    assert_eq!(history(&["--limit", "50G"]).stderr, "");
+    assert!(history(&["--limit", "50"]).stderr.contains("warning: this erases up to"));
+}

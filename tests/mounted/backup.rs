@@ -138,3 +138,68 @@ fn refuses_used_topics(cluster: &Cluster, backup: &Path, data: &Path) {
     let finished = cluster.shell(script).arg(backup).arg(data).run().unwrap();
     assert!(finished.code() == 1 && finished.stderr.contains("requests is not empty"), "{finished:?}");
 }
+
+#[test]
+fn a_series_reads_all_shared_content_within_its_length_and_says_how_much() {
+    let cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let dir = cluster.dir();
+    fs::write(dir.join("large"), Random::new(1).bytes(4500 << 10)).unwrap();
+    cluster.kfs("ann", &["put", "--move"]).arg(dir.join("large")).arg("/").finish().unwrap();
+    let run = |script: &str| cluster.shell(&format!(r#"cd "$1"; {script}"#)).arg(dir);
+    let night = || run("kfs-server backup series --keep 2 --data data").finish().unwrap();
+    let check = || run(r#"kfs-server restore "$(ls -d series/* | tail -1)" --check"#);
+    night();
+    // The second run has the turn of the first pack, so the third misses this damage.
+    assert!(night().text().contains("backed up and verified"));
+    let flip = "pack=$(ls series/*/packs/*1.pack | tail -1); touch -r $pack time
+        printf rot | dd of=$pack seek=99 bs=1 conv=notrunc; touch -r time $pack";
+    run(flip).finish().unwrap();
+
+    let unread = night().text();
+    assert!(unread.contains("unread") && !unread.contains("verified"), "{unread}");
+    let failed = check().run().unwrap();
+    assert!(failed.code() == 1 && failed.stderr.contains("--verify"), "{failed:?}");
+    assert!(night().stderr.contains("is damaged"));
+    check().finish().unwrap();
+    let lowered = run("kfs-server backup series --keep 1 --data data").finish().unwrap();
+    assert!(lowered.stderr.contains("deletes up to 2 of the 2 backups"), "{lowered:?}");
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn no_copy_takes_a_running_servers_last_space() {
+    let mut cluster = Cluster::bare(&executable(), Broker::own).unwrap();
+    let disk = crate::disk_full::small_disk(&cluster, "disk", "256M");
+    sh(&disk, "mkdir -m 700 data", &[]).unwrap();
+    std::os::unix::fs::symlink(disk.join("data"), cluster.data()).unwrap();
+    let init = cluster.server_command(&["init", "--layout", "small"]);
+    init.arg("--recovery").arg(cluster.dir().join("recovery.key")).finish().unwrap();
+    cluster.start_server().unwrap();
+    cluster.user_add("ann").unwrap();
+    let dir = cluster.dir();
+    fs::write(dir.join("large"), Random::new(1).bytes(4500 << 10)).unwrap();
+    cluster.kfs("ann", &["put", "--move"]).arg(dir.join("large")).arg("/").finish().unwrap();
+    let run = |script: &str| cluster.shell(&format!(r#"cd "$1"; {script}"#)).arg(dir);
+    let elsewhere = run("kfs-server backup elsewhere --data data").finish().unwrap();
+    assert!(!run("kfs-server doctor --data data").run().unwrap().text().contains("backups"), "{elsewhere:?}");
+    run("kfs-server init --data disk/standby --join data").finish().unwrap();
+
+    // The disk is low below 64 MiB, and the commands stop at 80.
+    let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
+    run(&format!("fallocate -l {} disk/filler", free_bytes() - (83 << 20))).finish().unwrap();
+    for command in [
+        "backup disk/nightly --keep 7 --data data",
+        "restore elsewhere --data disk/restored",
+        "bootstrap --data disk/standby",
+    ] {
+        let error = run(&format!("kfs-server {command}")).run().unwrap();
+        assert!(error.code() == 1 && error.stderr.contains("would run low"), "{error:?}");
+        assert!(free_bytes() > 81 << 20, "{command} has left its output");
+    }
+    assert!(run("kfs-server doctor --data data").run().unwrap().text().contains("are on the server's own disk"));
+
+    let again = run("rm disk/filler; kfs-server backup disk/nightly --keep 7 --data data").finish().unwrap();
+    assert!(again.stderr.contains("is on a server's disk"), "{again:?}");
+    run("kfs-server bootstrap --data disk/standby").finish().unwrap();
+}

@@ -1,6 +1,6 @@
 //! Starts an incremental backup with the content of an earlier backup, which it only reads.
 //!
-//! Pack files never change, so backups can share them. A pack is read only on request, or if its size or time
+//! Pack files never change, so backups can share them. A pack is read only in its turn, or if its size or time
 //! shows a change. The index comes last: without it, the new backup has no content.
 
 use super::manifest::{self, Entry, Manifest};
@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -21,8 +22,10 @@ pub(super) type Verified = BTreeMap<u64, Entry>;
 pub(crate) struct Base {
     dir: PathBuf,
     manifest: Manifest,
-    /// Packs from before this time are shared unread. `None` verifies all.
+    /// Packs from before this time can be shared unread.
     trusted_until: Option<SystemTime>,
+    /// Each pack is read once in this many runs.
+    verified_within: Option<NonZeroUsize>,
 }
 
 impl Base {
@@ -32,15 +35,20 @@ impl Base {
         let recovery = fs::read_to_string(dir.join("recovery.pub")).context("cannot read its recovery.pub")?;
         ensure!(recovery.trim() == cluster.recovery.to_string(), "it is a backup of another cluster");
         let trusted_until = dir.join(manifest::FILE).metadata().and_then(|manifest| manifest.modified()).ok();
-        Ok(Base { dir: dir.to_owned(), manifest, trusted_until })
+        Ok(Base { dir: dir.to_owned(), manifest, trusted_until, verified_within: None })
     }
 
-    pub fn is_trusted(&self) -> bool {
-        self.trusted_until.is_some()
+    /// Makes this many consecutive backups read all content between them.
+    pub fn verified_within(self, runs: NonZeroUsize) -> Base {
+        Base { verified_within: Some(runs), ..self }
     }
 
-    pub fn distrusted(self) -> Base {
-        Base { trusted_until: None, ..self }
+    pub(super) fn next_run(&self) -> u64 {
+        self.manifest.run.wrapping_add(1)
+    }
+
+    fn is_due(&self, pack: u64) -> bool {
+        self.verified_within.is_some_and(|runs| pack % runs.get() as u64 == self.next_run() % runs.get() as u64)
     }
 
     fn share_with(&self, dest: &Path, progress: &Progress) -> Result<Verified> {
@@ -50,8 +58,12 @@ impl Base {
         let Some(index) = index.filter(|index| self.is_intact(index, progress)) else { return Ok(verified) };
         let mut has_links = true;
         for entry in files {
-            let is_usable = |_: &u64| self.looks_unchanged(entry, progress) || self.is_intact(entry, progress);
-            let Some(number) = entry.pack().and_then(pack_number).filter(is_usable) else { continue };
+            let Some(number) = entry.pack().and_then(pack_number) else { continue };
+            let mut entry = entry.clone();
+            entry.is_unread = !self.is_due(number) && self.looks_unchanged(&entry, progress);
+            if !entry.is_unread && !self.is_intact(&entry, progress) {
+                continue;
+            }
             let (source, link) = (self.dir.join(&entry.path).canonicalize()?, dest.join(&entry.path));
             if let Err(error) = fs::hard_link(&source, &link) {
                 if std::mem::take(&mut has_links) {
@@ -61,13 +73,13 @@ impl Base {
                         self.dir
                     );
                 }
-                if !self.is_intact(entry, progress) {
+                if std::mem::take(&mut entry.is_unread) && !self.is_intact(&entry, progress) {
                     continue;
                 }
                 copy(&source, &link)?;
             }
             if self.manifest.damage.is_none() {
-                verified.insert(number, entry.clone());
+                verified.insert(number, entry);
             }
         }
         let temporary = dest.join("packs/index.new");
@@ -87,7 +99,11 @@ impl Base {
 
     fn is_intact(&self, entry: &Entry, progress: &Progress) -> bool {
         let result = entry.copy(&self.dir, &mut io::sink(), progress);
-        result.inspect_err(|error| tracing::warn!("{:?}: {error:#}; transferring that content again", self.dir)).is_ok()
+        let warn = |_: &anyhow::Error| {
+            let path = self.dir.join(&entry.path);
+            tracing::warn!("{path:?} is damaged or unreadable in each backup that shares it; transferring it again");
+        };
+        result.inspect_err(warn).is_ok()
     }
 }
 

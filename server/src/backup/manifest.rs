@@ -14,7 +14,8 @@ use std::time::SystemTime;
 
 pub(super) const FILE: &str = "manifest.json";
 const FORMAT: u32 = 1;
-const REMEDY: &str = "use another backup";
+const REMEDY: &str = "use another backup. If the cluster still runs, repeat your `kfs-server backup` command with \
+                      --verify, because incremental backups share their files";
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -25,6 +26,9 @@ pub(crate) struct Manifest {
     /// The damage that verification found in the cluster's data.
     pub damage: Option<String>,
     pub(super) files: Vec<Entry>,
+    /// Counts the backups that this one has built on. It chooses the content that the next one verifies.
+    #[serde(default)]
+    pub(super) run: u64,
     /// A hash of `time`, `damage` and `files`.
     checksum: String,
 }
@@ -34,6 +38,9 @@ pub(super) struct Entry {
     pub path: String,
     pub bytes: u64,
     blake3: String,
+    /// The running backup has linked the file without reading it.
+    #[serde(skip)]
+    pub is_unread: bool,
 }
 
 #[derive(Deserialize)]
@@ -48,16 +55,18 @@ impl Manifest {
         time: SystemTime,
         damage: Option<String>,
         verified: &Verified,
+        run: u64,
         progress: &Progress,
     ) -> Result<Manifest> {
         let time = DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Secs, true);
         let files = list(dir).with_context(|| format!("cannot list {dir:?}"))?;
-        let mut manifest = Manifest { format: FORMAT, time, damage, files, checksum: String::new() };
+        let mut manifest = Manifest { format: FORMAT, time, damage, files, run, checksum: String::new() };
         progress.start("writing the manifest", Some(manifest.bytes()));
         for entry in &mut manifest.files {
             entry.blake3 = match entry.pack().and_then(pack_number).and_then(|pack| verified.get(&pack)) {
                 Some(known) => {
                     progress.add(known.bytes);
+                    entry.is_unread = known.is_unread;
                     known.blake3.clone()
                 }
                 None => copy_and_hash(&dir.join(&entry.path), &mut io::sink(), progress)?,
@@ -126,6 +135,11 @@ impl Manifest {
         self.files.iter().map(|entry| entry.bytes).sum()
     }
 
+    /// The bytes that the run which wrote this manifest has not verified.
+    pub fn unread_bytes(&self) -> u64 {
+        self.files.iter().filter(|entry| entry.is_unread).map(|entry| entry.bytes).sum()
+    }
+
     fn compute_checksum(&self) -> Result<String> {
         Ok(blake3::hash(&serde_json::to_vec(&(&self.time, &self.damage, &self.files))?).to_string())
     }
@@ -162,7 +176,7 @@ fn list(dir: &Path) -> io::Result<Vec<Entry>> {
             let file = file?;
             let path = format!("{prefix}{}", file.file_name().display());
             if is_backup_file(&path) {
-                files.push(Entry { path, bytes: file.metadata()?.len(), blake3: String::new() });
+                files.push(Entry { path, bytes: file.metadata()?.len(), blake3: String::new(), is_unread: false });
             }
         }
     }
@@ -213,7 +227,7 @@ mod tests {
         };
         assert_refused("not a backup");
         fs::write(&rows, "rows").unwrap();
-        let mut manifest = Manifest::create(dir, SystemTime::UNIX_EPOCH, None, &Verified::new(), &progress).unwrap();
+        let mut manifest = Manifest::create(dir, SystemTime::UNIX_EPOCH, None, &Verified::new(), 0, &progress).unwrap();
         verify().unwrap();
 
         for (content, reason) in [("rowz", "0.redb is damaged: its checksum"), ("row", "3 bytes instead of 4")] {

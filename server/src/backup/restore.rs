@@ -5,6 +5,7 @@
 use super::manifest::{Entry, Manifest};
 use super::progress::Progress;
 use crate::data;
+use crate::disk::shared::TargetDisk;
 use crate::s3::{self, Bucket, Location};
 use anyhow::{Context, Result};
 use futures_util::future::join_all;
@@ -32,6 +33,7 @@ impl Restore<'_> {
     /// out. Servers verify each chunk. Returns the number of bytes copied.
     pub fn copy_backup(&self, source: &Path, manifest: &Manifest, salvages: bool) -> Result<u64> {
         let mut bytes = 0;
+        let disk = TargetDisk::of(self.data, None);
         self.run(|bucket| {
             self.progress.start("restoring", Some(manifest.bytes()));
             manifest.files.chunks(PARALLEL_UPLOADS).try_for_each(|batch| {
@@ -40,6 +42,8 @@ impl Restore<'_> {
                     _ => Some(entry.clone()),
                 }));
                 bytes += entries.iter().map(|entry| entry.bytes).sum::<u64>();
+                let local = entries.iter().filter(|entry| bucket.is_none() || entry.pack().is_none());
+                disk.ensure_spare(local.map(|entry| entry.bytes).sum())?;
                 let copies = join_all(entries.iter().map(|entry| self.copy(source, entry, bucket)));
                 s3::block_on(copies).into_iter().collect()
             })

@@ -14,6 +14,9 @@ use std::num::NonZeroUsize;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+/// The directory of the backup that is being written.
+pub(crate) const INCOMPLETE: &str = "kfs-incomplete";
+
 pub(crate) struct Series {
     dir: PathBuf,
     cluster: Identity,
@@ -45,7 +48,7 @@ impl Series {
 
     /// Where the next backup is written or resumed.
     pub fn incomplete(&self) -> PathBuf {
-        self.dir.join("kfs-incomplete")
+        self.dir.join(INCOMPLETE)
     }
 
     pub fn newest_first(&self) -> Result<Vec<PathBuf>> {
@@ -149,6 +152,7 @@ mod tests {
                 time,
                 (second == 8).then(|| "damage".to_owned()),
                 &Verified::new(),
+                0,
                 &Progress::new(),
             )
             .unwrap();

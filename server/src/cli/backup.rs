@@ -1,5 +1,6 @@
 //! `kfs-server backup` and `restore`, and the first start of a restored server.
 
+use super::remove::confirm_erasure;
 use super::{Cluster, Setting, start, topics};
 use crate::backup::Backup;
 use crate::backup::base::Base;
@@ -7,7 +8,8 @@ use crate::backup::manifest::Manifest;
 use crate::backup::nesting::ensure_outside;
 use crate::backup::progress::Progress;
 use crate::backup::restore::Restore;
-use crate::backup::series::Series;
+use crate::backup::series::{self, Series};
+use crate::disk::shared::{TargetDisk, WouldRunLow, note_backup};
 use crate::restore_points::restore::{Catalog, Point};
 use crate::run::restored::has_had_server;
 use crate::s3::{BucketUrl, Environment, Location};
@@ -32,9 +34,13 @@ pub(super) struct BackupArgs {
     /// Transfer only the content that this earlier backup lacks. Both remain complete backups.
     #[arg(long, value_name = "OLD")]
     from: Option<PathBuf>,
-    /// Write to a dated directory in DEST, starting from the newest backup there. Then delete all but the last N.
+    /// Write to a dated directory in DEST, starting from the newest backup there, and verify an Nth of its content.
+    /// Then delete all but the last N.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
+    /// Do not ask on a terminal before a lower --keep deletes backups.
+    #[arg(short, long)]
+    yes: bool,
     /// Read all content that the earlier backup has, and transfer damaged parts again.
     #[arg(long)]
     verify: bool,
@@ -100,13 +106,16 @@ impl Storage {
     }
 }
 
-pub(super) fn backup(BackupArgs { dest, from, keep, verify, damaged_status, cluster }: &BackupArgs) -> Result<()> {
+pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status, cluster }: &BackupArgs) -> Result<()> {
     ensure!(!dest.starts_with("s3:"), "a backup needs a local directory; for S3, see `run --restore-point-interval`");
     let setting = cluster.setting()?;
     let identity = data::Identity::read(&setting.data, setting.key_file.as_deref())?;
     let open_base = |dir: &PathBuf| -> Result<Base> {
         let base = Base::open(dir, &identity).with_context(|| format!("cannot start from {dir:?}"))?;
-        Ok(if *verify { base.distrusted() } else { base })
+        Ok(match if *verify { Some(NonZeroUsize::MIN) } else { *keep } {
+            Some(runs) => base.verified_within(runs),
+            None => base,
+        })
     };
     let base = from.as_ref().map(open_base).transpose()?;
     // Check only a real data directory. One with just a copy of the keys may hold the backups too.
@@ -123,6 +132,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, verify, damaged_status, clus
     let Some(keep) = *keep else { return report(dest, &write_backup(dest, base, &setting)?, *damaged_status) };
 
     let series = Series::open(dest, identity.clone(), keep)?;
+    confirm_lower_keep(series.newest_first()?.len(), keep, *yes)?;
     let prune = |latest: Option<&Path>| -> Result<()> {
         for path in series.prune(latest)? {
             errln!("deleted the old backup {path:?}");
@@ -148,25 +158,49 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
     text.parse().map_err(|_| "give the number of backups to keep, at least 1; the new backup counts too")
 }
 
+fn confirm_lower_keep(existing: usize, keep: NonZeroUsize, yes: bool) -> Result<()> {
+    if existing <= keep.get() {
+        return Ok(());
+    }
+    confirm_erasure(&format!("deletes up to {} of the {existing} backups", existing + 1 - keep.get()), yes)
+}
+
 fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
     if let Some(damage) = &manifest.damage {
         bail!(DamagedCluster { damage: damage.clone(), dest: dest.to_owned(), status });
     }
-    outln!("backed up and verified {} as of {} in {dest:?}", HumanBytes(manifest.bytes()), manifest.time)?;
+    let (size, time) = (HumanBytes(manifest.bytes()), &manifest.time);
+    match manifest.unread_bytes() {
+        0 => outln!("backed up and verified {size} as of {time} in {dest:?}")?,
+        unread => outln!(
+            "backed up {size} as of {time} in {dest:?}; read {} of it, and linked {} unread, which --verify reads too",
+            HumanBytes(manifest.bytes() - unread),
+            HumanBytes(unread)
+        )?,
+    }
     Ok(outln!("the backup contains the cluster key: keep it private, and run `kfs-server rekey` if it leaks")?)
 }
 
 fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Manifest> {
-    if base.as_ref().is_some_and(Base::is_trusted) {
-        errln!("content that the earlier backup has is linked without reading it; --verify reads it");
-    }
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let backup = Backup::open(dest, &setting.data, setting.key_file.as_deref(), log)?;
+    let disk = TargetDisk::of(dest, Some(&setting.data));
+    if disk.is_shared() {
+        errln!("kfs-server: warning: {dest:?} is on a server's disk, so one failure destroys both; use another disk");
+        note_backup(
+            &setting.data,
+            if dest.ends_with(series::INCOMPLETE) { dest.parent().unwrap_or(dest) } else { dest },
+        );
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     errln!("`kfs-server status` lists this backup as the server {}", backup.server());
     let progress = Arc::new(Progress::new());
-    let result = runtime.block_on(until_signal(backup.run(base, &progress)));
+    let result = runtime.block_on(until_signal(disk.guard(backup.run(base, &progress))));
     progress.finish();
+    let is_discarded = result.as_ref().is_err_and(|error| error.is::<WouldRunLow>());
+    if is_discarded {
+        backup.discard();
+    }
     if result.is_err()
         && let Err(error) = runtime.block_on(until_signal(backup.deregister()))
     {
@@ -175,7 +209,10 @@ fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Ma
     // An interrupted verification may still be running.
     runtime.shutdown_background();
 
-    result.with_context(|| format!("the backup in {dest:?} is incomplete (run again to resume)"))
+    result.with_context(|| match is_discarded {
+        true => format!("stopped and removed the backup in {dest:?}"),
+        false => format!("the backup in {dest:?} is incomplete (run again to resume)"),
+    })
 }
 
 pub(super) fn restore(args: &RestoreArgs) -> Result<()> {

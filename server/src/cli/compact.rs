@@ -4,6 +4,7 @@ use super::check::Directory;
 use super::quota::format_bytes;
 use crate::data::{DataDir, salvage};
 use crate::disk::metadata::MetadataDisk;
+use crate::disk::shared::TargetDisk;
 use crate::disk::{Disk, allocated_bytes};
 use crate::packs::INDEX_FILE;
 use crate::store::PartitionStore;
@@ -20,10 +21,15 @@ pub(super) fn run(directory: &Directory) -> Result<()> {
     salvage::ensure_unmarked(&path)?;
     let (cluster, index) = (&data.identity.cluster_key, data.packs().join(INDEX_FILE));
     let partitions = 0..cluster.layout().request_partitions();
-    let size = || -> u64 {
-        let files = partitions.clone().map(|number| data.state().join(format!("{number}.redb"))).chain([index.clone()]);
-        files.map(|file| allocated_bytes(&file)).sum()
-    };
+    let files = || partitions.clone().map(|number| data.state().join(format!("{number}.redb"))).chain([index.clone()]);
+    let size = || -> u64 { files().map(|file| allocated_bytes(&file)).sum() };
+    for file in files() {
+        // A database can grow before it shrinks. On a disk that is low already, compacting can only help.
+        let target = TargetDisk::of(&file, None);
+        if target.ensure_spare(0).is_ok() {
+            target.ensure_spare(allocated_bytes(&file))?;
+        }
+    }
     let before = format_bytes(size(), " bytes");
     for number in partitions.clone() {
         PartitionStore::open(&data.state(), number, cluster.id().0, CACHE_BYTES, &disk)?.0.compact()?;

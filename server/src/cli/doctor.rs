@@ -5,6 +5,7 @@ mod operations;
 use super::{Cluster, Setting, connected_by};
 use crate::admin::servers::{Role, ServerWarning, Status};
 use crate::data::{self, Identity};
+use crate::disk::shared::backups_beside;
 use crate::disk::{Databases, Files};
 use crate::s3;
 use proto::log::kafka::{KafkaLog, acl, doctor};
@@ -38,6 +39,10 @@ fn examine(cluster: &Cluster, report: &mut Report) {
         // Either may be a mount point.
         disk(&setting.data.join("state"), report);
         disk(&setting.data.join("packs"), report);
+        if let Some(dest) = backups_beside(&setting.data) {
+            let problem = format!("the backups in {dest:?} are on the server's own disk");
+            report.warning("disk", problem, "mount another disk there");
+        }
     }
     let kafka_works =
         doctor::examine(setting.as_ref().map_or(&kafka, |setting| &setting.kafka), acl::Role::Server, report);

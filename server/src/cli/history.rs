@@ -1,10 +1,12 @@
 //! `kfs-server user history`.
 
+use super::remove::confirm_erasure;
 use super::{Cluster, connected, quota};
 use anyhow::Context;
+use indicatif::BinaryBytes;
 use kfs_machine::{HistoryLimit, PolicyChange};
 use proto::config::parse_size;
-use proto::message::{HistoryPressure, UserName};
+use proto::message::{HistoryPressure, HistoryUsage, UserName};
 use proto::outln;
 use std::time::Duration;
 
@@ -18,15 +20,28 @@ pub struct HistoryArgs {
     /// Let no client erase history younger than this, such as 7d; `none` ends the protection.
     #[arg(long, value_name = "DURATION", value_parser = protect_ms)]
     protect: Option<u64>,
+    /// Do not ask on a terminal before history is erased.
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
 
 pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
     let (name, change) = (UserName::new(&args.name)?, PolicyChange { limit: args.limit, protect_ms: args.protect });
-    let usage = connected(&args.cluster.setting()?, async |mut admin| {
-        admin.user_history(&name, change).await.with_context(|| format!("cannot manage the history of {name}"))
+    let setting = args.cluster.setting()?;
+    let failure = || format!("cannot manage the history of {name}");
+    let (quota, mut usage) = connected(&setting, async |mut admin| {
+        let usage = admin.user_history(&name, PolicyChange::default()).await.with_context(failure)?;
+        Ok((admin.usage(&name).await?.0.quota.bytes, usage))
     })?;
+    if change != PolicyChange::default() {
+        if let bytes @ 1.. = erased_bytes(&usage, quota, change) {
+            let all = BinaryBytes(usage.status.unwrap_or_default().owner_bytes);
+            confirm_erasure(&format!("erases up to {} of {name}'s {all} of history", BinaryBytes(bytes)), args.yes)?;
+        }
+        usage = connected(&setting, async |mut admin| admin.user_history(&name, change).await.with_context(failure))?;
+    }
     let status = usage.status.unwrap_or_default();
     let limit = quota::of_limit(usage.limit_bytes);
     let protection = match status.protect_ms {
@@ -38,6 +53,19 @@ pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
         outln!("{}; raise --limit or shorten --protect", status.pressure)?;
     }
     Ok(())
+}
+
+/// The most history that a change of the policy lets the server erase.
+fn erased_bytes(usage: &HistoryUsage, quota_bytes: Option<u64>, change: PolicyChange) -> u64 {
+    let status = usage.status.unwrap_or_default();
+    let is_less_protected = change.protect_ms.is_some_and(|ms| ms < status.protect_ms);
+    // The protection may be all that has kept history beyond the user's retention.
+    if is_less_protected && usage.retention_ms <= status.protect_ms {
+        return status.owner_bytes;
+    }
+    let old_limit = usage.limit_bytes.unwrap_or(u64::MAX);
+    let new_limit = change.limit.map_or(old_limit, |limit| limit.bytes(quota_bytes, 0).unwrap_or(u64::MAX));
+    if is_less_protected || new_limit < old_limit { status.owner_bytes.saturating_sub(new_limit) } else { 0 }
 }
 
 fn limit(text: &str) -> Result<HistoryLimit, String> {
@@ -54,4 +82,28 @@ fn protect_ms(text: &str) -> Result<u64, String> {
     }
     let ms = humantime::parse_duration(text).ok().and_then(|duration| u64::try_from(duration.as_millis()).ok());
     ms.ok_or_else(|| "expected a duration such as 12h or 7d, or none".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::message::HistoryStatus;
+
+    #[test]
+    fn only_a_change_that_can_erase_history_counts() {
+        let erased = |limit_bytes, protect_ms, limit, new_protect_ms| {
+            let mut status = HistoryStatus::default();
+            (status.owner_bytes, status.protect_ms) = (100, protect_ms);
+            let mut usage = HistoryUsage::default();
+            (usage.limit_bytes, usage.retention_ms, usage.status) = (limit_bytes, 30, Some(status));
+            erased_bytes(&usage, Some(20), PolicyChange { limit, protect_ms: new_protect_ms })
+        };
+        assert_eq!(erased(None, 0, Some(HistoryLimit::Bytes(100)), None), 0);
+        assert_eq!(erased(None, 0, Some(HistoryLimit::Bytes(30)), None), 70);
+        assert_eq!(erased(Some(500), 0, Some(HistoryLimit::Default), None), 60);
+        assert_eq!(erased(Some(10), 7, Some(HistoryLimit::Bytes(20)), Some(8)), 0, "both are raised");
+        assert_eq!(erased(Some(10), 7, None, Some(0)), 90);
+        assert_eq!(erased(None, 7, None, Some(0)), 0);
+        assert_eq!(erased(None, 30, None, Some(0)), 100);
+    }
 }

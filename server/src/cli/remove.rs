@@ -4,7 +4,7 @@ use super::shares::describe;
 use super::{Cluster, connected};
 use crate::admin::Admin;
 use anyhow::{Result, ensure};
-use proto::message::UserName;
+use proto::message::{Usage, UserName};
 use proto::{errln, outln};
 use std::io::{BufRead, IsTerminal, Read, Write, stderr, stdin};
 
@@ -24,10 +24,23 @@ pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
     }
     let shares = connected(&setting, async |mut admin| {
         let shares = share_notes(&mut admin, &name).await?;
+        let Usage { bytes, inodes, .. } = admin.usage(&name).await?.1;
         admin.user_remove(&name).await?;
+        let files = inodes.saturating_sub(1);
+        errln!("kfs-server: {name} had {files} files and directories with {bytes} bytes, including shared folders");
         Ok(shares)
     })?;
     Ok(outln!("removed the user {name}; a new user of that name begins with no files{shares}")?)
+}
+
+/// Asks on a terminal whether the command may do `what`. A script gets a warning instead.
+pub(super) fn confirm_erasure(what: &str, yes: bool) -> Result<()> {
+    if yes || !is_interactive() {
+        errln!("kfs-server: warning: this {what}");
+        return Ok(());
+    }
+    ensure!(confirm(&format!("This {what}. Continue?"))?, "cancelled; nothing was changed");
+    Ok(())
 }
 
 pub(super) fn is_interactive() -> bool {

@@ -4,6 +4,8 @@ use super::backup::shell_word;
 use super::{BROKERS_HINT, Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
+use crate::disk::shared::{TargetDisk, WouldRunLow, delete_storage};
+use crate::packs::INDEX_FILE;
 use crate::s3::Location;
 use crate::state_copy::receive::{CopyStats, take};
 use crate::{NewLog, ServerConfig};
@@ -102,7 +104,13 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
             eprint!("\r{} rows, {} chunks, {} MB", stats.rows, stats.chunks, stats.bytes / 1_000_000);
         }
     };
-    let stats = runtime.block_on(take(&config, log, runtime.handle().clone(), on_progress));
+    let had_content = setting.data.join("packs").join(INDEX_FILE).exists();
+    let copy = async { Ok(take(&config, log, runtime.handle().clone(), on_progress).await?) };
+    let stats = runtime.block_on(TargetDisk::of(&setting.data.join("packs"), None).guard(copy));
+    // Earlier content stays, because the source may have lost some of it.
+    if !had_content && stats.as_ref().is_err_and(|error| error.is::<WouldRunLow>()) {
+        delete_storage(&setting.data);
+    }
     if shown {
         proto::errln!("");
     }

@@ -1,6 +1,6 @@
 //! `kfs-server share list`, `transfer` and `delete`.
 
-use super::remove::{confirm, is_interactive};
+use super::remove::{confirm, confirm_erasure, is_interactive};
 use super::{Cluster, Setting, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result, bail, ensure};
@@ -140,11 +140,9 @@ fn to_json(share: &ShareSummary) -> serde_json::Value {
 
 fn delete(setting: &Setting, wanted: &Path, yes: bool) -> Result<()> {
     let share = connected(setting, async |mut admin| find(&mut admin, wanted).await)?;
-    if !yes {
-        let warning = format!("permanently deletes {} and its history", describe(&share));
-        ensure!(is_interactive(), "this {warning}; confirm with --yes");
-        ensure!(confirm(&format!("This {warning}.\nDelete it?"))?, "cancelled; nothing was deleted");
-    }
+    let warning = format!("permanently deletes {} and its history", describe(&share));
+    ensure!(yes || is_interactive(), "this {warning}; confirm with --yes");
+    confirm_erasure(&warning, yes)?;
     connected(setting, async |mut admin| admin.delete_share(share.namespace).await)?;
     Ok(outln!("deleted {}", path_of(&share))?)
 }

@@ -7,6 +7,7 @@ use crate::backup::progress::Progress;
 use crate::backup::restore::{OUTAGE_LIMIT, Restore, create_private};
 use crate::check::check_except;
 use crate::disk::Disk;
+use crate::disk::shared::TargetDisk;
 use crate::packs::export::{Exported, ExportedChunk};
 use crate::packs::{IngestPosition, Packs, pack_number, pack_path};
 use crate::s3::{Bucket, Location};
@@ -121,7 +122,8 @@ impl Point {
             let (dir, handle) = (target.data.join("packs"), runtime.handle().clone());
             let packs = Packs::open_with_bucket(&dir, cluster.0, &Disk::default(), bucket.cloned(), handle)?;
             let mut sink = Sink { state: target.data.join("state"), cluster, partition: 0, rows: None, packs };
-            bytes = runtime.block_on(self.read(Some(&mut sink), anyway, target.progress))?;
+            let disk = TargetDisk::of(target.data, None);
+            bytes = runtime.block_on(disk.guard(self.read(Some(&mut sink), anyway, target.progress)))?;
             Ok(sink.packs.flush()?)
         })?;
         target.progress.start("verifying the metadata", None);

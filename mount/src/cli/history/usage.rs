@@ -130,11 +130,16 @@ async fn print_usage(session: &Session, json: bool) -> Result<()> {
 
 async fn set_retention(session: &Session, duration: Duration, is_confirmed: bool) -> Result<String> {
     let retention_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let current_ms = session.manage(HistoryRequest::Usage).await?.retention_ms;
-    if retention_ms < current_ms && !is_confirmed && std::io::stdin().is_terminal() {
-        let (old, new) = (duration_text(current_ms), duration_text(retention_ms));
-        let question = format!("History is kept for {old}. Permanently delete all history older than {new}?");
-        ensure!(ask(&question).await?, "the retention is unchanged");
+    let current = session.manage(HistoryRequest::Usage).await?;
+    if retention_ms < current.retention_ms {
+        let (old, new) = (duration_text(current.retention_ms), duration_text(retention_ms));
+        let erased = format!("all history older than {new}, up to {}", BinaryBytes(current.bytes));
+        if !is_confirmed && std::io::stdin().is_terminal() {
+            let question = format!("History is kept for {old}. Permanently delete {erased}?");
+            ensure!(ask(&question).await?, "the retention is unchanged");
+        } else {
+            proto::errln!("kfs: warning: this deletes {erased}");
+        }
     }
     let usage =
         erase(session, HistoryRequest::SetRetention { retention_ms }).await.context("cannot set the retention")?;
@@ -153,7 +158,8 @@ async fn purge(tree: &Tree, before: Option<Moment>, is_confirmed: bool) -> Resul
         proto::errln!("kfs: your shared folders keep their history; purge each of them with --share");
     }
     let files = if is_share { "this share" } else { "all your files" };
-    confirm_purge(&format!("{files}{range}"), is_confirmed).await?;
+    let size = BinaryBytes(session.manage(HistoryRequest::Usage).await?.bytes);
+    confirm_purge(&format!("{files}{range}, up to {size}"), is_confirmed).await?;
     session.barrier().await?;
     let start = session.manage(HistoryRequest::Usage).await?;
     erase(session, HistoryRequest::Purge { before }).await.context("cannot purge")?;
