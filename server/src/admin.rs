@@ -18,7 +18,7 @@ pub mod users;
 
 use crate::data::Identity;
 use crate::live::next_frame;
-use crate::run::own::{OwnRecords, QueuedRecord};
+use crate::own_records::{OwnRecords, QueuedRecord};
 use fingerprints::Fingerprints;
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{ClusterKey, KeyPair, PublicKey};

@@ -3,7 +3,6 @@
 //! It copies a server's state, replays the log to a consistent point, checks the result and writes the manifest last. A
 //! finished backup has no `server.toml`, so no server can start in it and change it.
 
-pub(crate) mod age;
 pub(crate) mod base;
 pub(crate) mod manifest;
 pub(crate) mod nesting;
@@ -12,13 +11,13 @@ pub(crate) mod replay;
 pub(crate) mod restore;
 pub(crate) mod series;
 
-use crate::ServerConfig;
 use crate::admin;
 use crate::check::{Report, check_except};
+use crate::config::ServerConfig;
 use crate::data::{self, DataDir, Identity};
 use crate::disk::Disk;
+use crate::own_records::OwnRecords;
 use crate::packs::Packs;
-use crate::run::own::OwnRecords;
 use crate::state_copy::notice;
 use crate::state_copy::receive::{CopyStats, StateCopyError, receive_avoiding};
 use anyhow::{Context, Result, bail, ensure};

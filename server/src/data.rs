@@ -22,10 +22,13 @@ mod checksums;
 pub(crate) mod key;
 pub(crate) mod salvage;
 
-use crate::error::fix_for_full_disk;
+pub use crate::data_error::DataError;
+
+use crate::data_error::{FORMAT, REPAIR_IDENTITY};
 use crate::packs;
 use crate::s3::{self, Bucket, Location, S3Error};
-use proto::keys::{ClusterId, ClusterKey, KeyFileError, KeyPair, PublicKey};
+use crate::text::unhex;
+use proto::keys::{ClusterKey, KeyFileError, KeyPair, PublicKey};
 use proto::log::Layout;
 use proto::{Epoch, ServerId};
 use rustix::fs::FlockOperation;
@@ -36,52 +39,10 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The newest format of the directory. Format 2 adds the small layout and packs in a bucket.
-const FORMAT: u32 = 2;
-
 /// Marks a directory that was restored from a backup and has not joined a log yet.
 pub(crate) const RESTORED: &str = "restored";
 
 const REPAIR_EPOCH: &str = "delete it, and run `kfs-server run` or the interrupted `kfs-server epoch` again";
-const REPAIR_IDENTITY: &str = "copy cluster.key and recovery.pub from another server or a backup; for server.toml, see \
-                               \"Repair\" in the manual's server/docs/recovery.md";
-
-/// Why a data directory cannot be made or used.
-#[derive(Debug, thiserror::Error)]
-pub enum DataError {
-    #[error("cannot {tried} {path}: {reason}{}", fix_for_full_disk(.reason).map_or(String::new(), |fix| format!("; {fix}")))]
-    Io { tried: &'static str, path: PathBuf, reason: String },
-    #[error("{path} is initialised already; use it with `kfs-server run --data {path}`, or choose another directory")]
-    Initialised { path: PathBuf },
-    #[error("{path} is not empty; choose an empty or new directory")]
-    NotEmpty { path: PathBuf },
-    #[error("{path} is not a kfs-server data directory; create one with `kfs-server init --data {path}`")]
-    NotInitialised { path: PathBuf },
-    #[error("{path} is in use by a kfs-server{}; stop that server first", .pid.as_ref().map_or(String::new(), |pid| format!(" (process {pid})")))]
-    InUse { path: PathBuf, pid: Option<String> },
-    #[error(
-        "{path} belongs to the cluster {here}, but the key {key_file} belongs to {other}; use the matching cluster key. \
-         If that file or server.toml is damaged, {REPAIR_IDENTITY}"
-    )]
-    OtherCluster { path: PathBuf, here: String, key_file: PathBuf, other: ClusterId },
-    #[error("{path}/server.toml has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server")]
-    Format { path: PathBuf, format: u32 },
-    #[error("the snapshot in {path} is incomplete; take it again with `kfs-server bootstrap --data {path}`")]
-    HalfASnapshot { path: PathBuf },
-    #[error("starting a new epoch from {path} was interrupted; finish it with `kfs-server epoch --from {path}`")]
-    HalfAnEpoch { path: PathBuf },
-    #[error("no kfs-server has opened the log with {path} yet; start `kfs-server run` first")]
-    NoEpoch { path: PathBuf },
-    #[error(
-        "{path} has no index, but this server has stored files; check that the content disk is mounted. Nothing was \
-         changed. If the content is lost, take a snapshot of another server with `kfs-server bootstrap`"
-    )]
-    NoContent { path: PathBuf },
-    #[error("{path} is damaged: {reason}")]
-    Damaged { path: PathBuf, reason: String },
-    #[error(transparent)]
-    Key(#[from] KeyFileError),
-}
 
 #[derive(Serialize, Deserialize)]
 struct ServerFile {
@@ -518,17 +479,6 @@ fn damaged_identity(path: &Path, reason: &dyn std::fmt::Display) -> DataError {
 }
 
 /// Decodes exactly `N * 2` hex digits.
-pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    if text.len() != N * 2 || !text.is_ascii() {
-        return None;
-    }
-    let mut bytes = [0; N];
-    for (i, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&text[i * 2..i * 2 + 2], 16).ok()?;
-    }
-    Some(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,11 +20,12 @@ pub(crate) use balancer::Balancer;
 
 use crate::health::Health;
 use crate::live::LiveConsumer;
-use crate::login::share_of;
 use crate::maintenance::{LogLookup, Maintenance};
 use crate::packs::{PackError, Packs};
+use crate::query::{Query, QuerySender};
 use crate::routing::Router;
-use crate::run::{Query, QuerySender, Sessions};
+use crate::sessions::Sessions;
+use crate::sessions::share_of;
 use crate::stale::StaleFilter;
 use crate::state_copy::repair;
 use crate::traffic::{Flow, Traffic};
@@ -313,7 +314,7 @@ fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessio
 impl ChunkServer {
     /// Sends a chunk to the reader, or reports it as missing. Returns whether the content was sent.
     async fn serve(&self, reader: &ReadRequest, name: ChunkName, is_foreign: bool) -> bool {
-        let _timer = crate::metrics::WORK.start("download");
+        let _timer = crate::counters::WORK.start("download");
         let session = reader.peer.session;
         if !is_foreign && let Some(is_sent) = self.serve_blocks(reader, name).await {
             return is_sent;
@@ -347,7 +348,7 @@ impl ChunkServer {
 
     /// [`ChunkServer::serve`] for a standby, which neither waits for a chunk nor reports it as missing.
     async fn serve_if_stored(&self, reader: &ReadRequest, name: ChunkName) -> bool {
-        let _timer = crate::metrics::WORK.start("download");
+        let _timer = crate::counters::WORK.start("download");
         if let Some(is_sent) = self.serve_blocks(reader, name).await {
             return is_sent;
         }

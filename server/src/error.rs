@@ -1,13 +1,12 @@
 //! Why a server does not start, or stops. Each is one line for the operator.
 
-use crate::data::DataError;
+use crate::data_error::{DataError, fix_for_full_disk};
 use crate::disk::verified::REPAIR;
 use crate::packs::PackError;
 use crate::store::StoreError;
 use kfs_machine::effect::{NotApplied, short};
 use proto::log::{LogError, Topic};
 use proto::{Epoch, ServerId};
-use rustix::io::Errno;
 use std::sync::Arc;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -148,12 +147,6 @@ impl From<DataError> for ServerError {
     }
 }
 
-/// The remedy if an error reports a full disk. The storage libraries' errors arrive as text.
-pub(crate) fn fix_for_full_disk(error: &str) -> Option<&'static str> {
-    let is_full = [Errno::NOSPC, Errno::DQUOT].iter().any(|errno| error.contains(&errno.to_string()));
-    is_full.then_some("enlarge the disk or delete other programs' files from it (never kfs's own)")
-}
-
 fn with_fix(error: &impl ToString) -> String {
     let error = error.to_string();
     if error.ends_with(REPAIR) {
@@ -166,10 +159,4 @@ fn with_fix(error: &impl ToString) -> String {
 fn format_utc(ms: i64) -> String {
     chrono::DateTime::from_timestamp_millis(ms)
         .map_or_else(|| "at an unknown time".to_owned(), |at| format!("{}", at.format("%F %T UTC")))
-}
-
-/// The message of a caught panic.
-pub(crate) fn panic_reason(panic: &(dyn std::any::Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no reason given".into())
 }

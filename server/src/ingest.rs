@@ -5,8 +5,8 @@
 //! partition's ingest position.
 
 use crate::error::ServerError;
+use crate::last_record;
 use crate::packs::{IngestPosition, Packs, VerifiedChunk};
-use crate::run::last_record;
 use crate::traffic::{Flow, Traffic};
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;

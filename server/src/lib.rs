@@ -23,39 +23,51 @@
 #[doc(hidden)]
 pub mod admin;
 mod backup;
+mod backup_age;
 #[doc(hidden)]
 pub mod check;
 #[doc(hidden)]
 pub mod cli;
+mod config;
+mod counters;
 #[doc(hidden)]
 pub mod data;
+mod data_error;
 #[doc(hidden)]
 pub mod disk;
 mod download;
 mod error;
 mod health;
 mod ingest;
+mod last_record;
 mod live;
 mod login;
 mod maintenance;
 mod metrics;
+mod own_records;
 #[doc(hidden)]
 pub mod packs;
+mod partition;
+mod query;
 #[doc(hidden)]
 pub mod replica;
+mod report;
 mod restore_points;
 mod routing;
 mod run;
 mod s3;
+mod sessions;
 mod stale;
 #[doc(hidden)]
 pub mod state_copy;
 #[doc(hidden)]
 pub mod store;
+mod text;
 #[doc(hidden)]
 pub mod trace;
 mod traffic;
 
+pub use config::{NewLog, ServerConfig};
 pub use error::ServerError;
 #[doc(hidden)]
 pub use kfs_machine::limits;
@@ -64,7 +76,7 @@ pub use run::tasks::Tasks;
 #[cfg(any(test, feature = "simulation"))]
 #[doc(hidden)]
 pub use run::testing;
-pub use run::{NewLog, Server, ServerConfig, Waiter};
+pub use run::{Server, Waiter};
 
 #[doc(hidden)]
 pub use state_copy as snapshot;

@@ -7,13 +7,13 @@
 mod audit;
 mod tickets;
 
-pub(crate) use tickets::{share_login, share_of};
+pub(crate) use tickets::share_login;
 
 use crate::health::Health;
 use crate::live::LiveConsumer;
+use crate::own_records::OwnRecords;
+use crate::query::{LoginState, Query, QuerySender, UserHome};
 use crate::routing::Router;
-use crate::run::own::OwnRecords;
-use crate::run::{LoginState, Query, QuerySender, UserHome};
 use crate::stale::StaleFilter;
 use audit::Audit;
 use kfs_machine::effect::Verdict;

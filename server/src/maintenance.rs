@@ -11,7 +11,7 @@ pub(crate) mod unused;
 use crate::error::ServerError;
 use crate::ingest;
 use crate::packs::{PackError, Packs, Scrubber};
-use crate::run::{Query, QuerySender};
+use crate::query::{Query, QuerySender};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use kfs_machine::quotes_over;

@@ -4,14 +4,15 @@ mod backlog;
 mod storage;
 mod trimming;
 
-use crate::run::{Probe, Progress};
+use crate::counters::{EARLY_EXPIRY, TRAFFIC, expiry_label};
+use crate::query::{Probe, Progress};
 use backlog::Backlog;
 use kfs_machine::Problem;
 use proto::log::Log;
 use proto::log::kafka::faults::{self, Fault};
 use proto::log::kafka::{KafkaSettings, incidents};
 use proto::message::{DiskRoom, ExpiryReason};
-use proto::metrics::{Counter, Endpoint, Latency, Scrape, Source};
+use proto::metrics::{Counter, Endpoint, Scrape, Source};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,17 +20,6 @@ use std::sync::{Arc, OnceLock};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-pub static WORK: Latency = Latency::new("kfs_server_work_seconds", "kind", "Duration of the server's work items.");
-pub static REPLIES: Counter = Counter::new("kfs_server_replies_total", "result", "Replies to client requests.");
-pub static EARLY_EXPIRY: Counter = Counter::new(
-    "kfs_server_history_expired_early_total",
-    "reason",
-    "Versions that expired before their retention time.",
-);
-pub static FORWARDED: Counter =
-    Counter::new("kfs_server_forwarded_chunks_total", "result", "Downloads that were forwarded to standbys.");
-pub static TRAFFIC: Counter =
-    Counter::new("kfs_server_traffic_bytes_total", "direction", "Bytes that clients sent up or got down.");
 static MESSAGES: Counter = Counter::new("kfs_server_log_messages_total", "level", "Logged warnings and errors.");
 
 const STALLED: &str = "stalled: the server does not apply requests; check its disk and its log";
@@ -105,7 +95,7 @@ impl Source for ServerMetrics {
         }
         scrape.kafka_faults();
         scrape.disks(&storage::disks(&self.data));
-        crate::backup::age::collect(&self.data, scrape);
+        crate::backup_age::collect(&self.data, scrape);
     }
 
     fn health(&self) -> Option<Result<&'static str, &'static str>> {
@@ -137,10 +127,6 @@ fn role_and_warning(progress: &Progress) -> &'static str {
         }
         Some(Problem::Throttled) | None => page!(""),
     }
-}
-
-pub fn expiry_label(reason: ExpiryReason) -> &'static str {
-    if reason == ExpiryReason::LowDisk { "low_disk" } else { "limit" }
 }
 
 /// Counts logged problems, such as damaged chunks and storage failures.

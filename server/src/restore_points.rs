@@ -7,10 +7,11 @@ mod capture;
 mod format;
 pub(crate) mod restore;
 
-use crate::backup::age::{self, Kind, unix_now_s};
+use crate::backup_age::{self, Kind, unix_now_s};
 use crate::data::{self, Identity};
 use crate::packs::Packs;
-use crate::run::{Query, StateAccess};
+use crate::query::Query;
+use crate::run::StateAccess;
 use crate::s3::{Bucket, block_on};
 use anyhow::{Context, Result};
 use format::{Listing, PointId, PointWriter};
@@ -124,7 +125,7 @@ impl Scheduler {
         self.prune(&packs)?;
         let name = id.name(self.identity.server);
         if lost == 0 {
-            age::record(&self.data, Kind::RestorePoint, id.unix_s);
+            backup_age::record(&self.data, Kind::RestorePoint, id.unix_s);
             tracing::info!("wrote the restore point {name}");
         } else {
             tracing::error!(

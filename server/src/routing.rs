@@ -6,8 +6,9 @@
 
 mod usage;
 
-use crate::login::share_of;
-use crate::run::{Query, QuerySender, Sessions};
+use crate::query::{Query, QuerySender};
+use crate::sessions::Sessions;
+use crate::sessions::share_of;
 use kfs_machine::Feature;
 use kfs_machine::effect::Peer;
 use proto::SessionId;

@@ -3,15 +3,12 @@
 //! * [`apply`](self::apply) is the apply loop. It runs on the request log's consumer thread, and a second thread
 //!   handles its timers and queries.
 //! * One thread each writes checkpoints, ingests `chunks` and writes packs. Logins and downloads are tasks on the
-//!   server's own runtime. They send a [`Query`] to read the state, so only the apply loop touches it.
+//!   server's own runtime. They send a [`Query`](crate::query::Query) to read the state, so only the apply loop touches it.
 //! * Only metrics are global, so several servers can run in one process.
 
 mod apply;
 mod checkpoints;
 mod last_heartbeats;
-pub(crate) mod last_record;
-pub(crate) mod own;
-pub(crate) mod partition;
 mod queries;
 pub(crate) mod rekey;
 mod replies;
@@ -22,40 +19,32 @@ pub mod tasks;
 #[cfg(any(test, feature = "simulation"))]
 pub mod testing;
 
-pub(crate) use apply::progress::{Offsets, Probe, Progress};
-pub(crate) use apply::reports::{Report, SessionReport, Storage};
-pub(crate) use queries::{LoginState, Query, QuerySender, UserHome};
-
+use crate::config::{NewLog, ServerConfig};
 use crate::data::DataDir;
-use crate::disk::Disk;
 use crate::disk::metadata::MetadataDisk;
 use crate::download;
-use crate::error::{ServerError, panic_reason};
+use crate::error::ServerError;
 use crate::health::{Health, Monitor};
 use crate::ingest;
 use crate::live::LiveConsumer;
 use crate::login;
 use crate::maintenance::{self, Maintenance};
+use crate::own_records::OwnRecords;
 use crate::packs::Packs;
-use crate::replica::ReplicaTiming;
+use crate::query::{Control, Probe, QuerySender};
 use crate::routing::Router;
 use crate::s3::Bucket;
+use crate::sessions::Sessions;
 use crate::state_copy::send;
-use crate::store::WrittenCheckpoint;
-use crate::traffic::Traffic;
+use crate::text::panic_reason;
 use apply::{Apply, Failover, Opening};
 use checkpoints::CheckpointWriter;
-use kfs_machine::MACHINE_VERSION;
-use kfs_machine::effect::Peer;
-use own::OwnRecords;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::{Consumer, Log, Topic};
-use proto::{Epoch, RunId, SessionId, task};
+use proto::{Epoch, RunId, task};
 use replies::ReplySender;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, RwLock, Weak};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -66,72 +55,6 @@ const CONTROL_QUEUE: usize = 1024;
 
 /// How long tasks may take to notice that the server has ended.
 const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The settings for [`Server::start`].
-#[derive(Clone)]
-pub struct ServerConfig {
-    /// The data directory, made by [`crate::data::init`].
-    pub data: PathBuf,
-    /// The cluster key, if it is not in the data directory.
-    pub key_file: Option<PathBuf>,
-    pub on_new_log: NewLog,
-    /// The log may lose acknowledged records, so a sync waits for a checkpoint.
-    pub volatile: bool,
-    /// The log stamps records with their append time.
-    pub append_time: bool,
-    /// Bytes of rows that are cached in memory, over all partitions.
-    pub cache_bytes: usize,
-    /// The wall clock.
-    pub clock: Clock,
-    /// The newest state machine version to run and advertise. It must not exceed what this program implements.
-    pub supports: u32,
-    /// The timing of heartbeats, failover and upkeep.
-    pub rules: ReplicaTiming,
-    /// The storage for rows and content.
-    pub disk: Disk,
-    /// Replaces the data directory's bucket.
-    #[cfg(test)]
-    pub(crate) bucket: Option<Arc<Bucket>>,
-}
-
-impl ServerConfig {
-    /// The settings for a durable log, such as real Kafka.
-    pub fn new(data: impl Into<PathBuf>) -> ServerConfig {
-        ServerConfig {
-            data: data.into(),
-            key_file: None,
-            on_new_log: NewLog::Refuse,
-            volatile: false,
-            append_time: true,
-            cache_bytes: 512 << 20,
-            clock: Clock::default(),
-            supports: MACHINE_VERSION,
-            rules: ReplicaTiming::default(),
-            disk: Disk::default(),
-            #[cfg(test)]
-            bucket: None,
-        }
-    }
-
-    /// The settings for the embedded broker, whose log is new at each start.
-    pub fn embedded(data: impl Into<PathBuf>) -> ServerConfig {
-        ServerConfig { on_new_log: NewLog::BeginEpoch, volatile: true, append_time: false, ..ServerConfig::new(data) }
-    }
-}
-
-/// The startup policy when the log is not the one that this server has applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewLog {
-    /// Refuse to start, with an error that names the remedy.
-    Refuse,
-    /// Keep the files, begin a new epoch: for a log that is new by design.
-    BeginEpoch,
-    /// Begin a new epoch, but fail if the log is unchanged and none is needed.
-    NewEpochOnly,
-    /// Begin a new epoch even if the log looks unchanged, because the administrator knows that Kafka lost records
-    /// beyond this server's checkpoints.
-    NewEpochAnyway,
-}
 
 /// A server in this process. Dropping it stops it as [`Server::stop`] does.
 pub struct Server {
@@ -584,53 +507,6 @@ fn spawn(name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<Join
         .name(name.into())
         .spawn(run)
         .map_err(|e| ServerError::System { tried: "start a thread", reason: e.to_string() })
-}
-
-/// A message to the apply loop from another part of the server.
-pub(crate) enum Control {
-    Checkpointed {
-        partition: u32,
-        written: Result<WrittenCheckpoint, ServerError>,
-        /// Whether the uploads that deferred replies depend on are durable too. See [`checkpoints`].
-        with_uploads: bool,
-    },
-    Query(Query),
-    /// The append that opens this server run in a partition may have failed, and must be repeated.
-    RetryOpen(u32),
-    /// Ingest, downloads and logins have started.
-    Serving,
-    Failed(ServerError),
-}
-
-/// The live sessions by partition, for authenticating downloads outside the apply loop.
-#[derive(Default)]
-pub(crate) struct Sessions {
-    live: RwLock<BTreeMap<(u32, SessionId), Peer>>,
-    pub traffic: Arc<Traffic>,
-}
-
-impl Sessions {
-    pub fn find(&self, partition: u32, session: SessionId) -> Option<Peer> {
-        self.live.read().expect("nobody panics while holding it").get(&(partition, session)).cloned()
-    }
-
-    pub fn peers(&self) -> Vec<Peer> {
-        self.live.read().expect("nobody panics while holding it").values().cloned().collect()
-    }
-
-    fn count(&self) -> usize {
-        self.live.read().expect("nobody panics while holding it").len()
-    }
-
-    fn opened(&self, partition: u32, peer: Peer) {
-        self.traffic.open(peer.session);
-        self.live.write().expect("nobody panics while holding it").insert((partition, peer.session), peer);
-    }
-
-    fn ended(&self, partition: u32, session: SessionId) {
-        self.traffic.end(session);
-        self.live.write().expect("nobody panics while holding it").remove(&(partition, session));
-    }
 }
 
 /// Whether the server is ready or has ended, for threads that wait for either.

@@ -298,13 +298,27 @@ const SYNC_LAYERS: [&str; 12] =
 
 #[test]
 fn sync_uses_only_lower_layers() {
+    assert_layers("mount/sync/src/", &SYNC_LAYERS);
+}
+
+/// The modules of `server/src`. Each may use those before it.
+const SERVER_LAYERS: &str = "text data_error counters traffic backup_age report stale s3 disk store packs data error \
+    check replica config last_record own_records partition sessions query health live ingest routing login maintenance \
+    admin state_copy download backup run restore_points metrics trace main cli";
+
+#[test]
+fn the_server_uses_only_lower_layers() {
+    assert_layers("server/src/", &Vec::from_iter(SERVER_LAYERS.split_whitespace()));
+}
+
+fn assert_layers(directory: &str, layers: &[&str]) {
     let mut found = Vec::new();
-    for source in Source::all_in("mount/sync/src/") {
-        let Some(layer) = SYNC_LAYERS.iter().position(|name| *name == source.module) else {
-            panic!("{} belongs to no layer; add it to SYNC_LAYERS", source.path);
+    for source in Source::all_in(directory) {
+        let Some(layer) = layers.iter().position(|name| *name == source.module) else {
+            panic!("{} belongs to no layer; add it to the list", source.path);
         };
         // Only the top layer may use the crate's root, which re-exports from all layers.
-        let is_allowed = |name: &str| SYNC_LAYERS[..layer].contains(&name) || layer + 1 == SYNC_LAYERS.len();
+        let is_allowed = |name: &str| layers[..layer].contains(&name) || layer + 1 == layers.len();
         let forbidden = source.imports().into_iter().filter(|name| !is_allowed(name) && name != "simulation");
         found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
     }

@@ -163,7 +163,7 @@ impl Line {
     fn parse(row: &str) -> Option<Line> {
         let [time, name, kind, fingerprint] = Vec::from_iter(row.split_whitespace())[..] else { return None };
         let kind = [Kind::Home, Kind::User].into_iter().find(|it| it.to_string() == kind)?;
-        crate::data::unhex::<16>(&fingerprint.replace('-', ""))?;
+        crate::text::unhex::<16>(&fingerprint.replace('-', ""))?;
         let fingerprint = fingerprint.to_ascii_lowercase();
         Some(Line { unix_s: time.parse().ok()?, name: UserName::new(name).ok()?, kind, fingerprint })
     }

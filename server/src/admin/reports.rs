@@ -1,7 +1,7 @@
 //! Fetches the reports on users' storage and sessions.
 
 use super::{Admin, AdminError};
-use crate::run::{Report, SessionReport};
+use crate::report::{Report, SessionReport};
 use kfs_machine::{AccountRecord, Feature, ReportRequest, StoredUsage};
 use proto::{NamespaceId, SessionId};
 use serde::Deserialize;

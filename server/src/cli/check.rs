@@ -59,7 +59,10 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (data, key_file) = args.directory.resolve()?;
     let report = crate::check::check(&data, key_file.as_deref(), &Disk::default())?;
     let unreadable = unreadable_files(&data, key_file.as_deref(), &Disk::default(), &report)?;
-    let leftovers = packs::leftovers(&DataDir::open(&data, key_file.as_deref())?)?;
+    let leftovers = {
+        let data = DataDir::open(&data, key_file.as_deref())?;
+        packs::leftovers(&data.packs(), data.identity.cluster_key.id())?
+    };
     let json = Json { report: &report, unreadable_files: &unreadable, leftover_packs: &leftovers };
     let advice = match report.violations().count + report.packs.awaited {
         0 => "no file needs it, so you can delete it",

@@ -89,7 +89,7 @@ pub fn deregister(server: ServerId, cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 pub fn server_id(text: &str) -> Result<ServerId, String> {
-    data::unhex(text).map(ServerId).ok_or_else(|| "a server's id has 32 hex digits".to_owned())
+    crate::text::unhex(text).map(ServerId).ok_or_else(|| "a server's id has 32 hex digits".to_owned())
 }
 
 pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 use super::quota::{format_bytes, format_limit};
 use super::{Cluster, connected};
-use crate::run::SessionReport;
+use crate::report::SessionReport;
 use anyhow::{Context, Result};
 use kfs_machine::StoredUsage;
 use proto::print::escape_controls;

@@ -7,8 +7,8 @@
 use super::admission::{Admission, AdmissionSlot};
 use super::balancer::{BATCH_BYTES, Balancer, Target};
 use super::{ChunkServer, ReadRequest};
-use crate::metrics::FORWARDED;
-use crate::run::Sessions;
+use crate::counters::FORWARDED;
+use crate::sessions::Sessions;
 use bytes::Bytes;
 use proto::chunk::{BlockSet, ChunkName};
 use proto::frame::{Frame, Kind, record_hash};

@@ -1,6 +1,7 @@
 //! Issues tickets: for a home namespace after a login, and for a share on request of a home session.
 
-use crate::run::UserHome;
+use crate::query::UserHome;
+use crate::sessions::SHARE_MARKER;
 use bytes::Bytes;
 use kfs_machine::effect::Peer;
 use kfs_machine::limits::limits;
@@ -8,21 +9,11 @@ use kfs_machine::{Caller, Scope};
 use proto::keys::ClusterKey;
 use proto::message::{AccountRefusal, LoginDone, ShareInfo, ShareLogin, Ticket};
 use proto::seal::{SealError, hash_of};
-use proto::{NamespaceId, Position, SessionId};
+use proto::{Position, SessionId};
 
 /// Bytes of content that a session may have in flight. The embedded broker keeps only 5 MiB of a partition.
 const WINDOW_BYTES: u64 = 32 << 20;
 const WINDOW_BYTES_VOLATILE: u64 = 2 << 20;
-
-/// The id of a share's session is 7 unpredictable bytes, this marker and the share's number. Chunk names contain the
-/// uploader's session, so downloads find a chunk's share without reading the state.
-const SHARE_MARKER: &[u8; 5] = b"share";
-
-/// The share that a session belongs to.
-pub(crate) fn share_of(session: SessionId) -> Option<NamespaceId> {
-    let number = session.0[7..].strip_prefix(SHARE_MARKER)?;
-    Some(NamespaceId(u32::from_be_bytes(number.try_into().ok()?))).filter(|namespace| namespace.is_share())
-}
 
 /// An encoded [`ShareLogin`] for the request at `at`. The session's replies go to the partitions that `home` reads.
 pub(crate) fn share_login(

@@ -3,7 +3,7 @@
 //! Sampling has its own thread, so that scrapes neither wait for Kafka nor add to its load.
 
 use super::trimming::Trimming;
-use crate::run::{Offsets, Probe};
+use crate::query::{Offsets, Probe};
 use proto::log::kafka::{KafkaSettings, audit};
 use proto::log::{Log, LogError, Start, Topic};
 use proto::metrics::Scrape;

@@ -1,7 +1,7 @@
 //! Metrics of what the users store, and of the server's disks.
 
 use crate::disk::metadata::is_same_filesystem;
-use crate::run::Storage;
+use crate::report::Storage;
 use kfs_machine::StoredUsage;
 use proto::message::UserName;
 use proto::metrics::Scrape;

@@ -4,11 +4,11 @@
 use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
 use super::{PackError, pack_number, pack_path};
-use crate::data::DataDir;
 use crate::disk::{Disk, Wait};
 use crate::s3::Bucket;
 use kfs_machine::check::Violations;
 use proto::chunk::ChunkName;
+use proto::keys::ClusterId;
 use proto::log::Topic;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,11 +82,11 @@ pub(crate) struct LeftoverPack {
 }
 
 /// Finds the leftover files on the local disk. A server keeps them, because its index could be an outdated copy.
-pub(crate) fn leftovers(data: &DataDir) -> anyhow::Result<Vec<LeftoverPack>> {
-    let index = Index::open(&data.packs(), data.identity.cluster_key.id().0, &Disk::default())?;
+pub(crate) fn leftovers(dir: &Path, cluster: ClusterId) -> anyhow::Result<Vec<LeftoverPack>> {
+    let index = Index::open(dir, cluster.0, &Disk::default())?;
     let known = BTreeSet::from_iter(index.packs()?.into_iter().map(|(pack, ..)| pack).chain(index.obsolete()?));
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(data.packs())? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_str().and_then(pack_number).is_some_and(|pack| !known.contains(&pack)) {
             found.push(LeftoverPack { path: entry.path().display().to_string(), bytes: entry.metadata()?.len() });

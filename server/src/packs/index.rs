@@ -18,7 +18,7 @@ use super::buffers::{IndexUpdates, IngestPosition};
 use super::state_copy::ListedChunk;
 use crate::disk::Disk;
 use crate::disk::verified::is_damage;
-use crate::error::panic_reason;
+use crate::text::panic_reason;
 use bytes::Bytes;
 use keys::{freed_key, fresh_key, next_session, requests_at, requests_key, split_fresh};
 use proto::chunk::ChunkName;

@@ -3,8 +3,8 @@
 use super::buffers::{Buffer, Buffers, IndexTask, IndexUpdates, Job, JobKind};
 use super::index::{ChunkLocation, NewPack};
 use super::{PackError, Shared, pack_path};
-use crate::error::panic_reason;
 use crate::s3::Upload;
+use crate::text::panic_reason;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use object_store::PutPayload;

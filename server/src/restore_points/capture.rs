@@ -5,8 +5,8 @@
 
 use super::format::{Item, PointWriter};
 use crate::packs::{IngestPosition, NeededChunks, Packs};
-use crate::run::partition::Fork;
-use crate::run::{Query, QuerySender};
+use crate::partition::Fork;
+use crate::query::{Query, QuerySender};
 use crate::s3::block_on;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;

@@ -23,16 +23,18 @@ mod revocations;
 
 pub use failover::Failover;
 
-use super::own::{OwnRecords, QueuedRecord};
-use super::partition::{Partition, PendingCheckpoint};
 use super::replies::ReplySender;
-use super::{Control, Halt, Lifecycle, Sessions};
+use super::{Halt, Lifecycle};
+use crate::counters::{REPLIES, WORK};
 use crate::data::DataDir;
 use crate::disk::metadata::{MetadataDisk, Unsaved};
 use crate::error::ServerError;
 use crate::login::Attempts;
-use crate::metrics::{REPLIES, WORK};
+use crate::own_records::{OwnRecords, QueuedRecord};
 use crate::packs::Packs;
+use crate::partition::{Partition, PendingCheckpoint};
+use crate::query::Control;
+use crate::sessions::Sessions;
 use crate::traffic::Flow;
 use kfs_machine::Feature;
 use kfs_machine::effect::{Effect, NotApplied, Urgency};

@@ -1,113 +1,15 @@
-//! Queries that other tasks send to the apply loop.
+//! The apply loop's replies to the queries of other tasks.
 
 use super::apply::Apply;
-use super::partition::{Fork, Partition};
-use super::{Control, Progress, Storage};
 use crate::error::ServerError;
-use crate::state_copy::repair::Peers;
-use crate::store::state_copy::StoreReader;
+use crate::partition::Partition;
+use crate::query::{LoginState, Peers, Query, UserHome};
 use bytes::Bytes;
-use kfs_machine::{AccountRecord, StoredUser, Transfer};
-use proto::chunk::ChunkName;
+use kfs_machine::{AccountRecord, Transfer};
 use proto::login::AsOf;
 use proto::message::UserName;
 use proto::planted::{Bug, planted};
-use proto::{LogTime, NamespaceId, SessionId};
-use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-
-/// A request to the apply loop, which alone has access to the state.
-pub(crate) enum Query {
-    Progress(std::sync::mpsc::SyncSender<Progress>),
-    Storage(std::sync::mpsc::SyncSender<Storage>),
-    /// Returns a reader of each partition's last checkpoint, or `None` for a partition without one.
-    Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
-    /// Returns a copy of the partition's state, or `None` until all records before `applied` are applied.
-    Fork {
-        partition: u32,
-        applied: u64,
-        reply: oneshot::Sender<Option<Fork>>,
-    },
-    /// Returns the other running servers, or `None` if there are none.
-    Peers(oneshot::Sender<Option<Peers>>),
-    /// Reports the last round of restore points.
-    RestorePoints {
-        have_failed: bool,
-        reply: oneshot::Sender<()>,
-    },
-    MachineVersion(oneshot::Sender<u32>),
-    User {
-        user: UserName,
-        reply: oneshot::Sender<LoginState>,
-    },
-    /// Returns the log time and whether each session is live, or `None` until all records before `applied` are applied.
-    LiveSessions {
-        partition: u32,
-        applied: u64,
-        sessions: Vec<SessionId>,
-        reply: oneshot::Sender<Option<(LogTime, Vec<bool>)>>,
-    },
-    /// Returns whether each upload is referenced in its namespace, and frees the others. The caller ensures that they
-    /// can no longer be referenced.
-    FreeUnreferenced {
-        partition: u32,
-        chunks: Vec<(NamespaceId, ChunkName)>,
-        reply: oneshot::Sender<Vec<bool>>,
-    },
-    /// Returns the user's home, whether the session is live, and which of the chunks are unused. `None` unless the
-    /// session is that of a transfer, such as `put` or `sync`.
-    Unused {
-        partition: u32,
-        session: SessionId,
-        chunks: Vec<ChunkName>,
-        reply: oneshot::Sender<Option<(NamespaceId, bool, Vec<ChunkName>)>>,
-    },
-    /// Appends a record that frees a transfer's unused chunks, if this server is active.
-    Discard {
-        partition: u32,
-        session: SessionId,
-        chunks: Vec<ChunkName>,
-        reply: oneshot::Sender<()>,
-    },
-    /// Returns a small chunk that is stored in the rows, and whether the request that carried it has been executed.
-    Content {
-        partition: u32,
-        name: ChunkName,
-        reply: oneshot::Sender<(Option<Bytes>, bool)>,
-    },
-}
-
-/// The part of the state that a login needs.
-pub(crate) struct LoginState {
-    /// The time and position of partition 0, to which a login's challenge is bound.
-    pub now: AsOf,
-    /// `None` if there is no such user.
-    pub home: Option<UserHome>,
-    pub is_disabled: bool,
-}
-
-/// A user, and the partition where its namespace lives.
-pub(crate) struct UserHome {
-    pub user: StoredUser,
-    /// Log time of the namespace's partition.
-    pub log_time: LogTime,
-    pub volatile: bool,
-}
-
-/// Sends queries to the apply loop.
-#[derive(Clone)]
-pub(crate) struct QuerySender {
-    pub control: mpsc::Sender<Control>,
-}
-
-impl QuerySender {
-    /// Sends a query and waits for its result. Returns `None` if the server is stopping.
-    pub async fn send<T>(&self, query: impl FnOnce(oneshot::Sender<T>) -> Query) -> Option<T> {
-        let (reply, replied) = oneshot::channel();
-        self.control.send(Control::Query(query(reply))).await.ok()?;
-        replied.await.ok()
-    }
-}
 
 impl Apply {
     /// Replies to a query. Send errors are ignored, because the caller may have stopped waiting.

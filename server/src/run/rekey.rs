@@ -10,15 +10,16 @@
 //!
 //! A marker in the data directory spans these steps, so that the next start can finish them.
 
-use super::partition::Partition;
 use super::start::{self, StartupPlan};
-use super::{BackgroundRuntime, ServerConfig, last_heartbeats, open_packs};
+use super::{BackgroundRuntime, last_heartbeats, open_packs};
 use crate::backup::replay;
+use crate::config::ServerConfig;
 use crate::data::key::{self, StagedKey};
 use crate::data::{self, DataDir};
 use crate::error::ServerError;
+use crate::own_records::OwnRecords;
 use crate::packs::Packs;
-use crate::run::own::OwnRecords;
+use crate::partition::Partition;
 use anyhow::{Result, bail, ensure};
 use futures_util::future::try_join_all;
 use kfs_machine::effect::NotApplied;

@@ -1,6 +1,6 @@
 //! Decides whether a restored state may take over the topics, and which epochs it must skip.
 
-use super::{NewLog, ServerConfig};
+use crate::config::{NewLog, ServerConfig};
 use crate::data::DataDir;
 use crate::error::ServerError;
 use kfs_machine::{Feature, dated_epoch};

@@ -2,14 +2,14 @@
 //! top of the state.
 
 use super::last_heartbeats;
-use super::last_record;
-use super::partition::Partition;
 use super::restored::highest_unknown_epoch;
-use super::{NewLog, ServerConfig};
+use crate::config::{NewLog, ServerConfig};
 use crate::data::{DataDir, DataError};
 use crate::error::ServerError;
 use crate::ingest;
+use crate::last_record;
 use crate::packs::Packs;
+use crate::partition::Partition;
 use crate::store::{Checkpoint, PartitionStore};
 use kfs_machine::Machine;
 use proto::Epoch;

@@ -3,7 +3,8 @@
 //!
 //! It is built of the same parts as [`super::Server`]. A crash of the simulated machine drops its tasks without notice.
 
-use super::{ApplyParts, Halt, Lifecycle, Parts, ServerConfig};
+use super::{ApplyParts, Halt, Lifecycle, Parts};
+use crate::config::ServerConfig;
 use crate::download::Tuning;
 use crate::error::ServerError;
 use proto::log::Log;

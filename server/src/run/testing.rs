@@ -1,7 +1,8 @@
 //! Servers for in-process tests. Inside [`simulate`] they run in virtual time, and elsewhere on their real threads.
 
 use super::tasks::Tasks;
-use super::{Lifecycle, Parts, Server, ServerConfig};
+use super::{Lifecycle, Parts, Server};
+use crate::config::ServerConfig;
 use crate::disk::Disk;
 use crate::error::ServerError;
 use proto::log::Log;
@@ -156,7 +157,7 @@ impl TestServer {
     }
 
     #[cfg(test)]
-    pub(crate) async fn progress(&self) -> Option<super::Progress> {
+    pub(crate) async fn progress(&self) -> Option<crate::query::Progress> {
         let probe = super::Probe::new(self.queries.control.clone());
         tokio::task::spawn_blocking(move || probe.progress()).await.expect("does not panic")
     }

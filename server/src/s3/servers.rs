@@ -1,7 +1,7 @@
 //! Finds the servers that have a prefix below a bucket URL.
 
 use super::{Bucket, Environment, Location, S3Error, block_on};
-use crate::data::unhex;
+use crate::text::unhex;
 use object_store::ObjectStore;
 use proto::ServerId;
 use std::sync::Arc;

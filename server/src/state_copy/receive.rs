@@ -8,12 +8,12 @@ use super::pipeline::{self, Batch, BatchPull};
 use super::{PARTITION, content, head, pull_context, pulled_context};
 use crate::admin::servers::{Role, ServerStatus};
 use crate::admin::{self, Admin, AdminError};
+use crate::config::ServerConfig;
 use crate::data::{self, DataDir, DataError};
 use crate::live::next_frame;
+use crate::own_records::OwnRecords;
 use crate::packs::{INDEX_FILE, IngestPosition, NeededChunks, PackError, Packs, SpareUploads};
 use crate::routing::state_copy_partitions;
-use crate::run::ServerConfig;
-use crate::run::own::OwnRecords;
 use crate::store::state_copy::StoreWriter;
 use crate::store::{Checkpoint, StoreError};
 use kfs_machine::{Machine, counted_chunk};
@@ -251,7 +251,7 @@ fn choose_source(servers: &[ServerStatus], me: ServerId, failed: &[ServerId]) ->
 
 fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = ServerId> {
     let such = servers.iter().filter(move |server| server.role == role);
-    such.filter_map(|server| data::unhex(&server.server).map(ServerId))
+    such.filter_map(|server| crate::text::unhex(&server.server).map(ServerId))
 }
 
 /// Deletes the metadata databases of an earlier run or an earlier state copy.
@@ -359,7 +359,8 @@ async fn register(
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     while Instant::now() < deadline {
         let servers = admin.status(log.as_ref()).await?.servers;
-        let known = servers.iter().find(|server| data::unhex(&server.server).map(ServerId) == Some(retention.server));
+        let known =
+            servers.iter().find(|server| crate::text::unhex(&server.server).map(ServerId) == Some(retention.server));
         let has = |progress: &Progress| {
             known.is_some_and(|known| {
                 let mut reported = known.partitions.iter();

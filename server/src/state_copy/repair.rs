@@ -2,7 +2,7 @@
 
 use super::receive::{PullClient, StateCopyError, begin};
 use crate::packs::Packs;
-use crate::run::{Query, QuerySender};
+use crate::query::{Peers, Query, QuerySender};
 use anyhow::Result;
 use kfs_machine::Registered;
 use proto::chunk::ChunkName;
@@ -16,12 +16,6 @@ use std::sync::Arc;
 
 /// A server counts as running for this long after a heartbeat. It exceeds the idle heartbeat interval.
 const MAX_SILENCE_MS: i64 = 15_000;
-
-/// The other servers that are running.
-pub(crate) struct Peers {
-    epoch: Epoch,
-    servers: Vec<ServerId>,
-}
 
 impl Peers {
     pub fn of(me: ServerId, epoch: Epoch, registered: &BTreeMap<ServerId, Registered>) -> Option<Peers> {

@@ -2,12 +2,12 @@
 
 use super::pipeline::{self, BATCH_TIME, BatchPull, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
-use crate::backup::age;
+use crate::backup_age;
 use crate::data::salvage;
 use crate::error::ServerError;
 use crate::maintenance::{LogLookup, Maintenance};
 use crate::packs::{NeededChunks, PackError};
-use crate::run::Query;
+use crate::query::Query;
 use crate::store::state_copy::{PinnedCheckpoint, StoreReader};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -95,7 +95,7 @@ pub(crate) async fn serve(source: CopySource, mut pulls: mpsc::Receiver<Frame>) 
         };
         let pull = pull.body;
         if let Some(unix_s) = notice::parse(&pull, &frame.payload()) {
-            age::record(&source.data, age::Kind::Directory, unix_s);
+            backup_age::record(&source.data, backup_age::Kind::Directory, unix_s);
         }
         if pull.of != source.server || pull.bulk_partition >= REPLY_PARTITIONS || frame.header().epoch != source.epoch {
             continue;

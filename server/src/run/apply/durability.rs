@@ -5,7 +5,7 @@
 
 use crate::error::ServerError;
 use crate::packs::Packs;
-use crate::run::partition::Partition;
+use crate::partition::Partition;
 use crate::traffic::Traffic;
 use bytes::Bytes;
 use kfs_machine::effect::Effect;

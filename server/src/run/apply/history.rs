@@ -2,9 +2,9 @@
 //!
 //! A state machine sees only its partition, so the active server finds the user with the most history.
 
-use crate::metrics::{EARLY_EXPIRY, expiry_label};
-use crate::run::own::OwnRecords;
-use crate::run::partition::Partition;
+use crate::counters::{EARLY_EXPIRY, expiry_label};
+use crate::own_records::OwnRecords;
+use crate::partition::Partition;
 use kfs_machine::{AccountRecord, Feature};
 use proto::NamespaceId;
 use proto::message::{DiskSpace, ExpiryReason, HistoryPressure};

@@ -1,8 +1,8 @@
 //! Copies a user's quota, history policy and usage to each partition where the user owns a share. Such a copy is a
 //! *mirror*.
 
-use crate::run::own::OwnRecords;
-use crate::run::partition::Partition;
+use crate::own_records::OwnRecords;
+use crate::partition::Partition;
 use kfs_machine::{AccountRecord, Mirror, OwnerState, ShareRecord, mirrored_homes};
 use proto::NamespaceId;
 use proto::message::PerResource;

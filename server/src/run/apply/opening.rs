@@ -2,7 +2,7 @@
 
 use super::{Apply, Opening};
 use crate::error::ServerError;
-use crate::run::partition::Partition;
+use crate::partition::Partition;
 use proto::Epoch;
 use proto::log::Topic;
 use proto::message::ServerRecord;

@@ -6,9 +6,9 @@
 use crate::disk::Outlook;
 use crate::disk::metadata::MetadataDisk;
 use crate::error::ServerError;
+use crate::own_records::OwnRecords;
 use crate::packs::Packs;
-use crate::run::own::OwnRecords;
-use crate::run::partition::Partition;
+use crate::partition::Partition;
 use kfs_machine::{AccountRecord, Feature};
 use proto::message::DiskSpace;
 use std::time::Duration;

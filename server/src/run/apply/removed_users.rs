@@ -3,8 +3,8 @@
 //! Only partition 0 knows the users. A home is ownerless if that partition has passed its number and lists no user for
 //! it. This holds however far the other partitions are ahead, and also finds users that an older server removed.
 
-use crate::run::own::OwnRecords;
-use crate::run::partition::Partition;
+use crate::own_records::OwnRecords;
+use crate::partition::Partition;
 use kfs_machine::{AccountRecord, Feature, UsersRow, deleted_share, homes_below, next_to_erase};
 use proto::NamespaceId;
 use std::collections::VecDeque;

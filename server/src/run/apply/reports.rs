@@ -1,41 +1,17 @@
 //! Reports who stores what and who is connected, for commands and metrics.
 
 use super::Apply;
+use crate::report::{Report, SessionReport, Storage};
 use crate::traffic::Flow;
 use kfs_machine::{Caller, ReportRequest, StoredUsage};
+use proto::NamespaceId;
 use proto::login::CredentialId;
 use proto::message::UserName;
-use proto::{NamespaceId, SessionId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Entries in one reply. Each takes less than 400 bytes.
 const PAGE_ENTRIES: usize = 512;
-
-/// One page of a report. An empty page ends it.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Report {
-    Usage(Vec<(NamespaceId, StoredUsage)>),
-    Sessions(Vec<(SessionId, SessionReport)>),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SessionReport {
-    pub user: UserName,
-    /// `None` after a login with the password.
-    pub device: Option<String>,
-    pub version: Option<String>,
-    pub in_share: bool,
-    pub uploaded_bytes: u64,
-    pub downloaded_bytes: u64,
-}
-
-/// The usage of each home. Removed users have no name, and keep their shares that have members.
-pub(crate) struct Storage {
-    pub by_home: BTreeMap<NamespaceId, StoredUsage>,
-    pub names: Vec<(NamespaceId, UserName)>,
-}
 
 impl Apply {
     pub(super) fn report(&mut self, request: &ReportRequest, now: Instant) -> Report {

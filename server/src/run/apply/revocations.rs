@@ -1,7 +1,7 @@
 //! Delivers partition 0's pending revocations to every partition, and reports when their sessions have ended.
 
-use crate::run::own::OwnRecords;
-use crate::run::partition::Partition;
+use crate::own_records::OwnRecords;
+use crate::partition::Partition;
 use kfs_machine::{AccountRecord, Feature};
 use proto::Position;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,9 +6,9 @@ mod impaired;
 
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
+use crate::own_records::OwnRecords;
 use crate::packs::TAIL_BYTES;
 use crate::replica::ReplicaTiming;
-use crate::run::own::OwnRecords;
 use crate::state_copy::receive::{CopyStats, StateCopyError, take};
 use kfs_machine::MACHINE_VERSION;
 use proto::ServerId;
@@ -54,7 +54,7 @@ impl Fixture {
     async fn active_server(&self) -> ServerId {
         let servers = self.servers().await;
         let active_server = servers.iter().find(|server| server.role == Role::Answering).expect("one answers");
-        data::unhex(&active_server.server).map(ServerId).expect("an id")
+        crate::text::unhex(&active_server.server).map(ServerId).expect("an id")
     }
 
     pub(super) fn id(&self, data: &Path) -> ServerId {

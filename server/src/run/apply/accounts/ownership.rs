@@ -1,8 +1,8 @@
 //! Responds to transfers, to administrators' requests about shares, and to owners of shares in other partitions.
 
 use super::{Apply, PAGE_ENTRIES, needs_checkpoint};
+use crate::partition::Partition;
 use crate::run::apply::mirrors::Owner;
-use crate::run::partition::Partition;
 use kfs_machine::{
     self, AccountRecord, AccountResult, Caller, ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareRow,
     TransferKeys,

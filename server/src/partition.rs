@@ -1,10 +1,11 @@
 //! The apply loop's state for one request partition: its rows, state machine and offsets, and when its next tick and
 //! checkpoint are due.
 
-use super::last_record;
-use crate::error::{ServerError, panic_reason};
+use crate::error::ServerError;
+use crate::last_record;
 use crate::packs::CheckpointBoundary;
 use crate::store::{Checkpoint, FrozenRows, PartitionStore, StoreError, WrittenCheckpoint};
+use crate::text::panic_reason;
 use bytes::Bytes;
 use kfs_machine::effect::{Applied, Effect};
 use kfs_machine::limits::limits;
