@@ -107,7 +107,9 @@ impl Mounted {
         }
         volumes.root().ask_statfs_ahead();
         volumes.root().enable_close_reports();
-        volumes.root().guard_saves();
+        if !options.is_read_only() {
+            volumes.root().guard_saves();
+        }
         let (attached, exposed) = attach::attach_over(source, dir, options, &extra.labels, takeover.old.as_ref())?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {

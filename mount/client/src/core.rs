@@ -231,8 +231,8 @@ impl<W: Waiter> Core<W> {
         self.renewals.open_inodes()
     }
 
-    pub(crate) fn is_in_use(&self, now_ms: u64) -> bool {
-        self.is_live() && self.renewals.is_in_use(now_ms, self.grants.table().last_used_ms())
+    pub(crate) fn is_used_since(&self, time_ms: u64) -> bool {
+        self.is_live() && self.grants.table().last_used_ms() >= time_ms
     }
 
     /// Sets the number of open inodes. While there are any, leases are renewed.

@@ -144,9 +144,9 @@ impl Session {
         read(&self.state().core)
     }
 
-    /// Whether a file is open, or a cache has been used recently.
-    pub fn is_in_use(&self) -> bool {
-        self.inspect(|core| core.is_in_use(monotonic_ms()))
+    /// Whether the session is live, and a cache has relied on a lease at this time or later.
+    pub fn is_used_since(&self, time_ms: u64) -> bool {
+        self.inspect(|core| core.is_used_since(time_ms))
     }
 
     /// Replaces the current session. `start_readers` runs under the lock, just before the first record is sent.

@@ -52,7 +52,7 @@ pub enum SessionOp {
     Sync,
     /// Adjusts the session's quota reservation. The session keeps at most `keep` and returns the rest. It then gets
     /// `need` more: all or nothing, or with `part` as much as is available. It also gets up to `extra`, limited to a
-    /// small share of the free quota; from machine version 7 and without a `need`, to half of it. Without a quota,
+    /// small share of the free quota; from machine version 7 and without a `need`, to half of it at most. Without a quota,
     /// everything is granted and nothing is counted. → `Reserved`.
     Reserve { of: Resource, keep: u64, need: u64, extra: u64, part: bool },
     /// Preallocates at most [`SessionOp::MAX_INODES`] inode numbers for locally completed creates. → `Inodes`.

@@ -25,8 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Beyond its need, a session gets at most the remaining quota divided by this.
 const EXTRA_RESERVATION_DIVISOR: u64 = 16;
-/// A session without a need gets at most the free quota divided by this, and that share of the unassigned overshoot.
-const ALLOWANCE_DIVISOR: u64 = 2;
 /// A session counts as silent once it has not confirmed a recall for this long.
 const RECALL_GRACE_MS: u64 = 1000;
 
@@ -240,12 +238,16 @@ impl Quotas {
         let free = available.saturating_sub(keeps);
         let may_free_up = blocking > 0
             || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_unlinked(of));
+        // What a session gets beyond its need may stay with it while it is silent, so it must fit the overshoot.
+        let unassigned = overshoot.min(quota).saturating_sub(others);
+        // Later sessions take smaller parts, so that some is left for the next.
+        let parts = 2 + self.holders(home, of).filter(|(id, _)| *id != to.session).count() as u64;
+        let max_extra = if can_overshoot { (unassigned / parts).saturating_sub(keeps) } else { u64::MAX };
         let amount = match free.checked_sub(need) {
             Some(_) if need == 0 && can_overshoot => {
-                let unassigned = overshoot.min(quota).saturating_sub(others);
-                extra.min((available.min(unassigned) / ALLOWANCE_DIVISOR).saturating_sub(keeps))
+                extra.min(max_extra).min((available / parts).saturating_sub(keeps))
             }
-            Some(left) => need + extra.min(left / EXTRA_RESERVATION_DIVISOR),
+            Some(left) => need + extra.min(left / EXTRA_RESERVATION_DIVISOR).min(max_extra),
             None if part || !may_free_up => free,
             None => 0,
         };
@@ -327,6 +329,10 @@ impl Quotas {
                 (_, None) if self.is_disk_full() => {}
                 (_, None) => self.lift_limit(sessions, namespace, of),
                 (None, Some(_)) => announce_limit(txn, sessions, namespace, of),
+                // Mounts then ask for the rest of their allowance.
+                (Some(old), Some(new)) if new > old && txn.ctx.has(Feature::Overshoot) => {
+                    announce_limit(txn, sessions, namespace, of)
+                }
                 (Some(_), Some(_)) => {}
             }
         }

@@ -42,11 +42,6 @@ impl Renewals {
         std::mem::replace(&mut self.open_inodes, count) == 0 && count > 0
     }
 
-    /// Whether programs use the session. Its own background requests do not count.
-    pub fn is_in_use(&self, now_ms: u64, lease_used_ms: u64) -> bool {
-        self.open_inodes > 0 || now_ms < lease_used_ms + IDLE_AFTER_MS
-    }
-
     /// When the next renewal is due. `lease_used_ms` is when a cache last relied on a lease.
     pub fn due_ms(&self, lease_used_ms: u64) -> u64 {
         let used_ms = self.submitted_ms.max(lease_used_ms);

@@ -10,6 +10,7 @@ use crate::context::lock;
 use crate::session::{QuotaListener, Session, Submitted};
 use crate::types::{CallError, Reply, RequestOptions};
 use bytes::Bytes;
+use proto::clock::monotonic_ms;
 use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
 use proto::task;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -21,7 +22,7 @@ use tokio::sync::{oneshot, watch};
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 /// How often a mount in use asks for the rest of its allowance. The request takes the place of a lease renewal.
 const RETRY_INTERVAL: Duration = Duration::from_millis(3500);
-/// Bounds the quota that a suspended machine keeps from the others. The write buffer takes no more than this.
+/// Bounds what the holds of the released API keep.
 const MAX_HELD_BYTES: u64 = 64 << 20;
 
 pub struct Quota {
@@ -268,26 +269,29 @@ impl Quota {
     }
 }
 
-/// Refills the allowance when it is due. Near the quota, it also asks from time to time whether there is room again.
+/// Refills the allowance when it is due. Near the quota, a mount in use also asks whether there is room again.
 async fn refill_allowance(weak: Weak<Quota>, of: Resource, mut changes: watch::Receiver<()>) {
+    // When the server was last asked; 0 after the ledger has changed.
+    let mut asked_ms = 0;
     let mut has_paused = false;
     while let Some(quota) = weak.upgrade() {
         let is_due = quota.ledger(of).is_refill_due();
-        if is_due || has_paused && quota.session.is_in_use() {
-            quota.refill(of).await;
+        if is_due || has_paused && quota.session.is_used_since(asked_ms) {
+            asked_ms = monotonic_ms();
             has_paused = false;
+            quota.refill(of).await;
             continue;
         }
         let is_short = quota.ledger(of).is_short();
         drop(quota);
-        has_paused = tokio::select! {
+        tokio::select! {
             biased;
             changed = changes.changed() => match changed {
-                Ok(()) => false,
+                Ok(()) => (asked_ms, has_paused) = (0, false),
                 Err(_) => return,
             },
-            () = tokio::time::sleep(RETRY_INTERVAL), if is_short => true,
-        };
+            () = tokio::time::sleep(RETRY_INTERVAL), if is_short => has_paused = true,
+        }
     }
 }
 

@@ -69,10 +69,23 @@ pub struct Losses {
 
 struct Note {
     what: String,
-    /// How many losses have these words.
-    count: u64,
+    /// The file that lacks failed writes, and the number of reasons to say so.
+    incomplete: Option<(Ino, u64)>,
     /// Whether a flush has reported it.
     is_reported: bool,
+}
+
+impl Note {
+    fn is_about(&self, ino: Ino) -> bool {
+        self.incomplete.is_some_and(|(of, _)| of == ino)
+    }
+}
+
+fn push_note(notes: &mut VecDeque<Note>, note: Note) {
+    notes.push_back(note);
+    if notes.len() > MAX_NOTES {
+        notes.pop_front();
+    }
 }
 
 /// Older losses remain only in the log.
@@ -83,23 +96,39 @@ impl Losses {
     pub(super) fn note(&self, what: &str) -> bool {
         let mut notes = self.notes();
         notes.retain(|note| note.what != what || !note.is_reported);
-        if let Some(note) = notes.iter_mut().find(|note| note.what == what) {
-            note.count += 1;
-            return false;
+        let is_new = notes.iter().all(|note| note.what != what);
+        if is_new {
+            push_note(&mut notes, Note { what: what.to_owned(), incomplete: None, is_reported: false });
         }
-        notes.push_back(Note { what: what.to_owned(), count: 1, is_reported: false });
-        if notes.len() > MAX_NOTES {
-            notes.pop_front();
-        }
-        true
+        is_new
     }
 
-    /// Removes a loss that has been repaired.
-    pub(crate) fn withdraw(&self, what: &str) {
-        self.notes().retain_mut(|note| {
-            note.count -= u64::from(note.what == what);
-            note.count > 0
+    /// Adds one reason to call a file incomplete.
+    pub(crate) fn note_incomplete(&self, ino: Ino, what: String) {
+        let mut notes = self.notes();
+        let earlier = notes.iter().position(|note| note.is_about(ino)).and_then(|at| notes.remove(at));
+        let reasons = earlier.filter(|note| !note.is_reported).and_then(|note| note.incomplete).map_or(0, |(_, n)| n);
+        push_note(&mut notes, Note { what, incomplete: Some((ino, reasons + 1)), is_reported: false });
+    }
+
+    /// Removes this many reasons to call a file incomplete, and the note with the last one.
+    pub(crate) fn withdraw(&self, ino: Ino, reasons: u64) {
+        self.notes().retain_mut(|note| match &mut note.incomplete {
+            Some((of, left)) if *of == ino => {
+                *left = left.saturating_sub(reasons);
+                *left > 0
+            }
+            _ => true,
         });
+    }
+
+    /// Replaces the words of the notes on incomplete files, whose paths may have changed.
+    pub(crate) fn reword(&self, describe: impl Fn(Ino) -> String) {
+        for note in self.notes().iter_mut() {
+            if let Some((ino, _)) = note.incomplete {
+                note.what = describe(ino);
+            }
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

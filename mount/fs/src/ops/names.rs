@@ -309,6 +309,7 @@ impl Fs {
             None => Some(volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?),
         };
         self.after_rename((from_dir, &from), (to_dir, &to), how);
+        volume.writer().rename_failed_writes();
         old.inspect(|old| self.note_removal(from_dir, &from, *old));
         Ok(())
     }

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const MAX_WRITES: usize = 64;
 const MAX_BYTES: usize = 4 << 20;
 
-const NOTE: &str = "is incomplete, because a write timed out and was not repeated; see `kfs versions`";
+const NOTE: &str = "may be incomplete, because a write to it timed out; see `kfs versions`";
 
 /// The failed writes of one file. They are numbered from 1.
 #[derive(Default)]
@@ -27,8 +27,8 @@ pub(super) struct FailedWrites {
     dropped_number: u64,
     /// The latest write that a call has reported.
     reported_number: u64,
-    /// The file, and its line in the status.
-    note: Option<(Ino, String)>,
+    /// The file, while the status names it for these writes.
+    noted: Option<Ino>,
 }
 
 struct FailedWrite {
@@ -46,39 +46,58 @@ impl Writer {
     /// Makes `fsync`, `close` and the next flush fail, unless the write is repeated. `offset` is `None` for an append.
     pub fn record_failed_write(&self, handle: &FileHandle, offset: Option<u64>, data: &[u8]) {
         handle.set_writable();
-        let note = self.context.describe_file(handle.ino(), NOTE);
+        let ino = handle.ino();
+        let note = self.context.describe_file(ino, NOTE);
+        tracing::warn!("{note}");
         let mut state = handle.file.state();
         state.failed_writes.add(offset, data);
         // A flush may have reported the earlier note, and must fail again.
-        if let Some((_, earlier)) = state.failed_writes.note.replace((handle.ino(), note.clone())) {
-            self.context.losses().withdraw(&earlier);
+        if state.failed_writes.noted.replace(ino).is_some() {
+            self.context.losses().withdraw(ino, 1);
         }
-        self.context.note_loss(&note);
+        if is_repetitive(&state, offset, data) {
+            // The next new block would look like a repeat, so no write withdraws this reason.
+            self.context.losses().note_incomplete(ino, note.clone());
+        }
+        self.context.losses().note_incomplete(ino, note);
     }
 
     /// The file has been emptied, so it lacks nothing.
     pub fn forget_failed_writes(&self, file: &File) {
         let failed_writes = &mut file.state().failed_writes;
-        failed_writes.writes.clear();
-        failed_writes.dropped_number = 0;
-        self.withdraw_note(failed_writes);
+        *failed_writes = FailedWrites { last_number: failed_writes.last_number, ..FailedWrites::default() };
+        self.context.losses().withdraw(file.ino, u64::MAX);
+    }
+
+    /// Makes the status name incomplete files by their current paths.
+    pub fn rename_failed_writes(&self) {
+        self.context.losses().reword(|ino| self.context.describe_file(ino, NOTE));
     }
 
     /// Forgets the failed writes that this accepted one repeats.
     pub(super) fn match_failed_writes(&self, state: &mut State, offset: Option<u64>, data: &[u8]) {
-        if !state.failed_writes.writes.is_empty() {
-            state.failed_writes.remove_repeated(offset, data);
-            self.withdraw_note(&mut state.failed_writes);
+        let failed_writes = &mut state.failed_writes;
+        if failed_writes.writes.is_empty() {
+            return;
         }
-    }
-
-    fn withdraw_note(&self, failed_writes: &mut FailedWrites) {
+        failed_writes.remove_repeated(offset, data);
         if failed_writes.latest() == 0
-            && let Some((_, note)) = failed_writes.note.take()
+            && let Some(ino) = failed_writes.noted.take()
         {
-            self.context.losses().withdraw(&note);
+            self.context.losses().withdraw(ino, 1);
         }
     }
+}
+
+/// Whether a write has only one byte value, or equals the buffered data before it.
+fn is_repetitive(state: &State, offset: Option<u64>, data: &[u8]) -> bool {
+    let len = data.len() as u64;
+    let start = offset.or(state.pending().map(|pending| pending.end)).and_then(|offset| offset.checked_sub(len));
+    let follows_itself = start.is_some_and(|start| {
+        let (parts, _) = state.overlay(start, len);
+        !parts.is_empty() && parts.iter().all(|(at, part)| data[(at - start) as usize..].starts_with(part))
+    });
+    follows_itself || data.windows(2).all(|pair| pair[0] == pair[1])
 }
 
 impl FailedWrites {
@@ -93,7 +112,7 @@ impl FailedWrites {
 
     /// Fails if a write after the cursor has not been repeated.
     pub fn check(&mut self, cursor: &FailedWriteCursor) -> Result<(), FsError> {
-        let Some((ino, _)) = self.note.as_ref().filter(|_| self.latest() > cursor.0.load(Ordering::Relaxed)) else {
+        let Some(ino) = self.noted.filter(|_| self.latest() > cursor.0.load(Ordering::Relaxed)) else {
             return Ok(());
         };
         self.reported_number = self.last_number;

@@ -148,7 +148,7 @@ impl State {
         })
     }
 
-    fn overlay(&self, offset: u64, len: u64) -> (Vec<(u64, Bytes)>, u64) {
+    pub(super) fn overlay(&self, offset: u64, len: u64) -> (Vec<(u64, Bytes)>, u64) {
         let Some(pending) = self.pending().filter(|_| !planted(Bug::ReadMissesWritten)) else {
             return (Vec::new(), 0);
         };

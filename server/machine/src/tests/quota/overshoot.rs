@@ -105,3 +105,18 @@ fn an_expired_reservation_is_renewed_only_as_far_as_it_fits() {
     assert!(is_recalled(&world.send(&mut a, allowance(1001, 0)), &a));
     assert_eq!(world.machine.activity().reserved_bytes, 1000);
 }
+
+#[test]
+fn many_sleeping_mounts_leave_an_allowance_and_the_whole_quota() {
+    const ALLOWANCE: u64 = 128 << 20;
+    let (mut world, mut last) = limited_at_version_7(3 * GIB);
+    for number in 2..30 {
+        let mut laptop = world.open(number);
+        let (kept, _) = reserved(world.call(&mut laptop, allowance(0, ALLOWANCE)));
+        let more = SessionOp::Reserve { of: Resource::Bytes, keep: kept, need: 1, extra: ALLOWANCE, part: false };
+        world.call(&mut laptop, Op::Session(more)).expect("reserves");
+    }
+    assert!(reserved(world.call(&mut last, allowance(0, ALLOWANCE))).0 > 1 << 20);
+    world.call(&mut last, reserve(0, 3 * GIB)).expect("recalls");
+    assert_eq!(reserved(world.call(&mut last, whatever_is_left(3 * GIB))), (3 * GIB, false));
+}

@@ -16,14 +16,18 @@ struct Gap<'a> {
 
 impl<'a> Gap<'a> {
     async fn new(laptop: &'a Mount, append: bool) -> Gap<'a> {
+        Gap::of(laptop, append, |offset| offset.to_le_bytes().repeat(BLOCK_BYTES / 8)).await
+    }
+
+    async fn of(laptop: &'a Mount, append: bool, block: fn(u64) -> Vec<u8>) -> Gap<'a> {
         let how = CreateHow { append, ..CreateHow::default() };
         let handle = laptop.fs.create(USER, ROOT, b"file", 0o644, how, &wait_limit()).await.expect("creates").1.handle;
         laptop.fs.wait_for_replies(&wait_limit()).await.expect("is acknowledged");
         laptop.disconnect(OUTAGE);
-        let mut gap = Gap { file: File { mount: laptop, handle }, offset: 0, block: vec![1; BLOCK_BYTES] };
+        let mut gap = Gap { file: File { mount: laptop, handle }, offset: 0, block: block(0) };
         while laptop.fs.write(handle, gap.offset, &gap.block, &WaitLimit::within(TIMEOUT)).await.is_ok() {
             gap.offset += BLOCK_BYTES as u64;
-            gap.block = vec![gap.block[0] + 1; BLOCK_BYTES];
+            gap.block = block(gap.offset);
         }
         laptop.fs.wait_for_replies(&wait_limit()).await.expect("the accepted writes arrive");
         gap
@@ -92,4 +96,32 @@ fn a_repeated_write_or_a_fresh_start_is_no_loss() {
             assert_eq!(fs.losses().described(), [""; 0]);
         });
     }
+}
+
+#[test]
+fn repetitive_content_stays_named_because_its_repeat_cannot_be_recognised() {
+    for block in [|_| vec![0; BLOCK_BYTES], |_| b"yes\n".repeat(BLOCK_BYTES / 4)] as [fn(u64) -> Vec<u8>; 2] {
+        with_laptop(async |_, laptop| {
+            let mut gap = Gap::of(&laptop, false, block).await;
+            gap.write(&block(0)).await;
+            gap.close().await.expect("may be complete");
+            assert!(laptop.fs.losses().has_unreported());
+        });
+    }
+}
+
+#[test]
+fn the_status_follows_a_closed_file_until_it_is_saved_again() {
+    with_laptop(async |_, laptop| {
+        let (fs, p) = (&laptop.fs, &wait_limit());
+        let gap = Gap::new(&laptop, false).await;
+        gap.close().await.expect_err("has a gap");
+        fs.release(gap.file.handle).expect("closes");
+        fs.rename((ROOT, b"file"), (ROOT, b"final"), RenameHow::Replace, p).await.expect("was reported");
+        assert!(fs.losses().described()[0].contains("final"), "{:?}", fs.losses().described());
+        let _open = File::open(&laptop, "final").await;
+        let ino = fs.lookup(ROOT, b"final", p).await.expect("exists").ino;
+        fs.truncate_on_open(ino, SetAttr::default(), p).await.expect("truncates");
+        assert_eq!(fs.losses().described(), [""; 0]);
+    });
 }

@@ -128,12 +128,28 @@ fn an_idle_mount_sends_as_much_with_any_quota() {
             let laptop = script.mount(0, |_| ()).await;
             let user = UserName::new(&laptop.fs.client().status().user).expect("a name");
             script.admin().await.user_quota(&user, |old| Quota { bytes, ..old }).await.expect("sets");
-            laptop.fs.release(File::create(&laptop, ROOT, "file").await.handle).expect("closes");
-            sleep(Duration::from_secs(100)).await;
+            let _open = File::create(&laptop, ROOT, "file").await;
+            sleep(Duration::from_secs(10)).await;
             let before = laptop.fs.client().status().counters.records_sent;
             sleep(Duration::from_secs(200)).await;
             laptop.fs.client().status().counters.records_sent - before
         })
     });
-    assert_eq!(records, [10; 3], "one renewal in 20 s");
+    assert_eq!(records, [50; 3], "one renewal in 4 s");
+}
+
+#[test]
+fn the_allowance_returns_after_the_mount_has_freed_the_quota() {
+    with_laptop(async |script, laptop| {
+        let (fs, p) = (&laptop.fs, &wait_limit());
+        let large = File::create(&laptop, ROOT, "large").await;
+        large.save(&"x".repeat(1000)).await.expect("writes");
+        fs.release(large.handle).expect("closes");
+        set_quota(script, &laptop, 1000).await;
+        sleep(LONG_OUTAGE).await;
+        fs.lookup(ROOT, b"large", p).await.expect("exists");
+        fs.unlink(ROOT, b"large", p).await.expect("removes");
+        sleep(IDLE * 4).await;
+        assert!(fs.client().take_room(Resource::Bytes, 500).is_some());
+    });
 }
