@@ -39,7 +39,7 @@ const QUERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 pub enum AdminError {
     #[error(transparent)]
     Log(#[from] LogError),
-    #[error("no kfs-server replied within {} s; is one running on this cluster, and with this cluster key?{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
+    #[error("no kfs-server replied within {} s; is one running on this cluster, and with this cluster key? If so, `kfs-server doctor` there checks its disk.{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
     NoServer { waited: Duration, change: bool },
     #[error("cannot {tried}: {reason}")]
     Refused { tried: String, reason: Refusal },

@@ -38,8 +38,7 @@ pub trait Databases: Send + Sync {
 
     /// How full this directory's disk is. A disk that cannot be measured counts as having enough space.
     fn room(&self, dir: &Path) -> DiskSpace {
-        let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskSpace::Enough };
-        space_level(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
+        Files.space(dir).map_or(DiskSpace::Enough, Space::level)
     }
 
     /// The bytes that users can add before this directory's disk counts as full, if that is known.
@@ -151,6 +150,12 @@ fn reserve_bytes(total: u64) -> u64 {
     (total / 40).max(MIN_RESERVE_BYTES.min(total / 8))
 }
 
+/// Whether a disk has too few inodes left for the pack files that the server has buffered. Some report no inodes at all.
+pub(crate) fn lacks_inodes(disk: &rustix::fs::StatVfs) -> bool {
+    const RESERVE_INODES: u64 = 16;
+    disk.f_files > 0 && disk.f_favail < RESERVE_INODES
+}
+
 /// The space that a file takes, or 0 if it is missing. Databases are sparse, so their length says little.
 pub(crate) fn allocated_bytes(file: &Path) -> u64 {
     file.metadata().map_or(0, |file| std::os::unix::fs::MetadataExt::blocks(&file) * 512)
@@ -177,7 +182,8 @@ impl Databases for Files {
         // Some filesystems report no size at all.
         let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Some(Space { free_bytes: bytes(disk.f_bavail), total_bytes: bytes(disk.f_blocks) })
+        let free_bytes = if lacks_inodes(&disk) { 0 } else { bytes(disk.f_bavail) };
+        Some(Space { free_bytes, total_bytes: bytes(disk.f_blocks) })
     }
 }
 

@@ -42,7 +42,16 @@ impl fmt::Display for Fault {
 /// The description of a problem, and its fix for the operator.
 pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
     match problem {
-        Problem::Full => ("has no space for new data", "free space on its disk or bucket, or enlarge it"),
+        Problem::DiskHangs => ("has a disk that does not respond", "check that disk and the kernel's log"),
+        Problem::Damaged => (
+            "has damaged content that no running server can repair",
+            "start another server, or write the files again from a backup; its log names them",
+        ),
+        Problem::OtherKey => (
+            "sees another cluster or command that uses these topics with another key",
+            "stop the server that has the key from before `kfs-server rekey`",
+        ),
+        Problem::Full => ("has no space for new data", "free space or inodes on its disk or bucket, or enlarge it"),
         Problem::LowDisk => ("is low on disk space", "free space on its disk, or enlarge it"),
         Problem::Lagging => ("is over 30 s behind the log", "check its load and its connection to Kafka"),
         Problem::RestorePoints => {

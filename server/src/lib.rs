@@ -66,6 +66,7 @@ mod text;
 #[doc(hidden)]
 pub mod trace;
 mod traffic;
+mod unreadable;
 
 pub use config::{NewLog, ServerConfig};
 pub use error::ServerError;

@@ -6,6 +6,7 @@
 //! * This task never decides alone to drop a chunk. A freed chunk waits until a checkpoint covers the record that freed
 //!   it, and the apply loop decides whether an upload is unreferenced.
 
+mod damage;
 pub(crate) mod unused;
 
 use crate::error::ServerError;
@@ -67,6 +68,7 @@ impl Maintenance {
         let mut scrubber = Scrubber::open(self.packs.clone(), clock.now_ms())?;
         let (mut unused, mut bounded) = (unused::UnusedUploads::default(), Instant::now());
         let mut swept = Instant::now();
+        let mut damage = damage::DamageSearch::default();
         loop {
             sleep(ROUND_INTERVAL).await;
             self.repair_damaged().await?;
@@ -83,6 +85,7 @@ impl Maintenance {
             scrubber.round(clock.now_ms()).await?;
             // Repair the damage that the scrub found before the log is trimmed.
             self.repair_damaged().await?;
+            damage.round(self).await?;
             if bounded.elapsed() >= unused::INTERVAL {
                 unused.round(self).await?;
                 bounded = Instant::now();

@@ -6,6 +6,7 @@ mod trimming;
 
 use crate::counters::{EARLY_EXPIRY, TRAFFIC, expiry_label};
 use crate::query::{Probe, Progress};
+use crate::unreadable::UnreadableFile;
 use backlog::Backlog;
 use kfs_machine::Problem;
 use proto::log::Log;
@@ -16,7 +17,7 @@ use proto::metrics::{Counter, Endpoint, Scrape, Source};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
@@ -28,11 +29,14 @@ pub struct ServerMetrics {
     data: PathBuf,
     /// Unset while the server opens its data directory.
     server: OnceLock<(Probe, Backlog)>,
+    /// From the last examination, so that a health page asks the server only once.
+    damaged_files: Mutex<Vec<UnreadableFile>>,
 }
 
 impl ServerMetrics {
     pub fn serve(address: SocketAddr, data: &Path) -> io::Result<Arc<ServerMetrics>> {
-        let metrics = Arc::new(ServerMetrics { data: data.to_owned(), server: OnceLock::new() });
+        let metrics =
+            Arc::new(ServerMetrics { data: data.to_owned(), server: OnceLock::new(), damaged_files: Mutex::default() });
         Endpoint::bind(address)?.serve(metrics.clone())?;
         TRAFFIC.add("up", 0);
         TRAFFIC.add("down", 0);
@@ -54,8 +58,14 @@ impl ServerMetrics {
     fn examine(&self) -> (Option<Progress>, Result<&'static str, &'static str>) {
         let Some((probe, backlog)) = self.server.get() else { return (None, Err("starting")) };
         let progress = probe.progress();
+        if let Some(progress) = &progress {
+            self.damaged_files.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&progress.damaged_files);
+        }
         let health = match &progress {
             None => Err(STALLED),
+            Some(progress) if progress.condition.has(Problem::DiskHangs) => {
+                Err("stalled: the disk does not respond; check it and the kernel's log")
+            }
             Some(_) if faults::current().iter().any(Fault::stops_service) => {
                 Err("Kafka is degraded; send the lines below to the Kafka team")
             }
@@ -65,7 +75,9 @@ impl ServerMetrics {
             }
             Some(_) if backlog.is_stalled() => Err(STALLED),
             Some(Progress { is_ready: false, .. }) => Err("starting"),
-            Some(Progress { disk: DiskRoom::Full, .. }) => Err("the disk is full; enlarge it or delete files"),
+            Some(Progress { disk: DiskRoom::Full, .. }) => {
+                Err("the disk is full or has no free inodes; enlarge it or delete files")
+            }
             Some(progress) => Ok(role_and_warning(progress)),
         };
         (progress, health)
@@ -106,6 +118,8 @@ impl Source for ServerMetrics {
         let mut warnings = faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()));
         let throttled = "a Kafka quota throttles this server; ask for a higher one";
         warnings.extend(incidents::last_throttle().map(|_| throttled.to_owned()));
+        let damaged = self.damaged_files.lock().unwrap_or_else(PoisonError::into_inner);
+        warnings.extend(damaged.iter().map(ToString::to_string));
         warnings
     }
 }
@@ -118,6 +132,9 @@ fn role_and_warning(progress: &Progress) -> &'static str {
         };
     }
     match progress.condition.problems().next() {
+        Some(Problem::DiskHangs) => page!("\nwarning: the disk does not respond"),
+        Some(Problem::Damaged) => page!("\nwarning: no running server can repair the damaged files below"),
+        Some(Problem::OtherKey) => page!("\nwarning: a second cluster or a command uses these topics with another key"),
         Some(Problem::Full | Problem::LowDisk) => page!("\nwarning: this server is low on space; enlarge its storage"),
         Some(Problem::Lagging) => page!("\nwarning: this server is over 30 s behind the log; check its load and link"),
         Some(Problem::RestorePoints) => page!("\nwarning: cannot write or delete restore points; see the log"),

@@ -42,6 +42,7 @@ pub use state_copy::{NeededChunks, reuse};
 
 use crate::disk::{Disk, Outlook, Wait};
 use crate::s3::Bucket;
+use crate::unreadable::UnreadableFile;
 use buffers::{Buffers, IndexTask};
 use bytes::Bytes;
 use garbage::CheckpointedBoundaries;
@@ -149,6 +150,8 @@ struct Shared {
     /// Damaged chunks that wait for a repair. Those without any intact copy are in `unrepairable`.
     damaged: Mutex<BTreeSet<ChunkName>>,
     unrepairable: Mutex<BTreeSet<ChunkName>>,
+    /// The first files that reference those.
+    damaged_files: Mutex<Vec<UnreadableFile>>,
     /// Wakes the writer: a buffer is full, a flush or task is requested, or it must stop.
     work_ready: Condvar,
     /// Signalled when the writer finishes a job.
@@ -203,6 +206,7 @@ impl Packs {
             uploads: Uploads::default(),
             damaged: Mutex::default(),
             unrepairable: Mutex::default(),
+            damaged_files: Mutex::default(),
             work_ready: Condvar::new(),
             written: Condvar::new(),
             arrived: Notify::new(),
@@ -352,6 +356,11 @@ impl Packs {
     /// How long the oldest overdue disk operation has taken, if the disk counts as hung.
     pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
         self.shared.in_flight.overdue(now).filter(|_| self.bucket().is_none())
+    }
+
+    /// Since when the oldest operation on the local disk has been running.
+    pub(crate) fn waits_for_disk_since(&self) -> Option<Instant> {
+        self.shared.in_flight.oldest().filter(|_| self.bucket().is_none())
     }
 
     /// Like [`Packs::read`], but waits for the chunk to arrive. The caller sets the timeout.

@@ -49,7 +49,8 @@ pub struct Partition {
     changed: Option<(Instant, bool)>,
     /// The first offset that the last durable checkpoint does not cover.
     checkpointed_offset: u64,
-    writing: Option<CheckpointBoundary>,
+    /// The checkpoint in flight, and its start.
+    writing: Option<(CheckpointBoundary, Instant)>,
     /// Replies that are sent once a checkpoint covers their offset, in offset order.
     deferred_replies: Vec<(u64, Effect)>,
     sync_since: Option<Instant>,
@@ -286,7 +287,7 @@ impl Partition {
         }
         let boundary =
             CheckpointBoundary { partition: self.number, epoch: self.machine.epoch(), upto: self.next_offset };
-        self.writing = Some(boundary);
+        self.writing = Some((boundary, Instant::now()));
         let (last_hash, machine) = (self.last_hash, self.machine.image());
         Some(PendingCheckpoint { boundary, last_hash, machine, rows: self.store.freeze() })
     }
@@ -299,11 +300,16 @@ impl Partition {
         with_uploads: bool,
     ) -> (Vec<Effect>, Option<CheckpointBoundary>) {
         self.store.thaw(written);
-        let boundary = self.writing.take();
+        let boundary = self.writing.take().map(|(boundary, _)| boundary);
         self.checkpointed_offset = boundary.map_or(self.checkpointed_offset, |boundary| boundary.upto);
         let covered = self.deferred_replies.partition_point(|(offset, _)| *offset <= self.checkpointed_offset);
         let replies = self.deferred_replies.drain(..covered).map(|(_, reply)| reply);
         (replies.filter(|_| with_uploads).collect(), boundary)
+    }
+
+    /// When the checkpoint in flight began.
+    pub fn writing_since(&self) -> Option<Instant> {
+        self.writing.map(|(_, since)| since)
     }
 
     /// Schedules a regular checkpoint even if no record has changed the partition.

@@ -1,5 +1,6 @@
 //! What a server reports to commands and metrics about its users.
 
+use crate::unreadable::UnreadableFile;
 use kfs_machine::StoredUsage;
 use proto::message::UserName;
 use proto::{NamespaceId, SessionId};
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 pub(crate) enum Report {
     Usage(Vec<(NamespaceId, StoredUsage)>),
     Sessions(Vec<(SessionId, SessionReport)>),
+    Damage(Vec<UnreadableFile>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -29,6 +29,7 @@ mod files;
 mod first_share;
 mod guarantees;
 mod guides;
+mod health;
 mod history_dir;
 mod holes;
 mod interrupts;

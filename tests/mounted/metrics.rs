@@ -17,7 +17,7 @@ const DASHBOARD: &str = include_str!("../../packaging/kfs-dashboard.json");
 
 /// A loopback HTTP port.
 #[derive(Clone, Copy)]
-struct Port(u16);
+pub(crate) struct Port(pub u16);
 
 impl Port {
     /// The status and the body.
@@ -30,7 +30,7 @@ impl Port {
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     }
 
-    fn wait_for_page(self, path: &str, what: &str, accept: impl Fn(u16, &str) -> bool) {
+    pub fn wait_for_page(self, path: &str, what: &str, accept: impl Fn(u16, &str) -> bool) {
         let found = run::wait_for(what, READY_BOUND, || self.get(path).filter(|(status, body)| accept(*status, body)));
         assert!(found.is_ok(), "no {what} in {:?}", self.get(path));
     }

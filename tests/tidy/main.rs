@@ -302,7 +302,7 @@ fn sync_uses_only_lower_layers() {
 }
 
 /// The modules of `server/src`. Each may use those before it.
-const SERVER_LAYERS: &str = "text data_error counters traffic backup_age report stale s3 disk store packs data error \
+const SERVER_LAYERS: &str = "text data_error counters traffic backup_age stale s3 disk store unreadable report packs data error \
     check replica config last_record own_records partition sessions query health live ingest routing login maintenance \
     admin state_copy download backup run restore_points metrics trace main cli";
 

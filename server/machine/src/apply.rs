@@ -9,7 +9,7 @@ mod request;
 mod server;
 mod tick;
 
-use super::effect::{Applied, NotApplied, Stop, Urgency};
+use super::effect::{Applied, NOT_AUTHENTIC, NotApplied, Stop, Urgency};
 use super::features::Feature;
 use super::kv::Kv;
 use super::rows::Transaction;
@@ -139,7 +139,7 @@ impl Machine {
         match seal::open(key, frame, &self.context(Direction::ToServer)) {
             Ok(decrypted) => Ok(Ok(decrypted.body)),
             Err(SealError::Unreadable { .. }) => Ok(Err(Refusal::NotUnderstood)),
-            Err(_) => Err(Stop::Skip("not authentic")),
+            Err(_) => Err(Stop::Skip(NOT_AUTHENTIC)),
         }
     }
 
@@ -162,7 +162,7 @@ impl Machine {
                 self.account_record(txn, frame, record)
             }
             decrypted => {
-                let record = decrypted.map_err(stop_or_skip("not authentic"))?.body.record;
+                let record = decrypted.map_err(stop_or_skip(NOT_AUTHENTIC))?.body.record;
                 self.server_record(txn, frame, record, append_time_ms)
             }
         }

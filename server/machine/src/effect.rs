@@ -124,6 +124,9 @@ pub enum Verdict {
     SlowDown { retry_ms: u64 },
 }
 
+/// The reason for skipping a frame that is not sealed with the right key.
+pub const NOT_AUTHENTIC: &str = "not authentic";
+
 /// The result of applying a record.
 #[derive(Clone, Debug)]
 pub struct Applied {

@@ -98,6 +98,8 @@ pub enum Feature {
     ExhaustedDisk,
     /// Reservations block nobody and may together exceed the quota by a bounded amount, so mounts can keep theirs.
     Overshoot,
+    /// Every server can decode a request for the damaged files.
+    DamageReports,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -135,7 +137,7 @@ impl Feature {
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
             Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
-            Self::Overshoot => 7,
+            Self::Overshoot | Self::DamageReports => 7,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

@@ -98,8 +98,14 @@ pub enum StatusRequest {
 /// An administrator's request for one page of a report that covers all partitions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ReportRequest {
-    Usage { after: Option<NamespaceId> },
-    Sessions { after: Option<SessionId> },
+    Usage {
+        after: Option<NamespaceId>,
+    },
+    Sessions {
+        after: Option<SessionId>,
+    },
+    /// Servers before machine version 7 cannot decode this.
+    Damage,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 
 use super::{Admin, AdminError};
 use crate::report::{Report, SessionReport};
+use crate::unreadable::UnreadableFile;
 use kfs_machine::{AccountRecord, Feature, ReportRequest, StoredUsage};
 use proto::{NamespaceId, SessionId};
 use serde::Deserialize;
@@ -27,6 +28,16 @@ impl Admin {
     pub(crate) async fn sessions(&mut self) -> Result<Option<BTreeMap<SessionId, SessionReport>>, AdminError> {
         let entries = |report| if let Report::Sessions(page) = report { Some(page) } else { None };
         self.pages(|after| ReportRequest::Sessions { after }, entries).await
+    }
+
+    /// The first files that the active server cannot read. Needs [`Feature::DamageReports`].
+    pub(super) async fn damaged_files(&mut self) -> Result<Vec<UnreadableFile>, AdminError> {
+        let report = Some(ReportRequest::Damage);
+        let record = AccountRecord::Conditions { replies_partition: self.replies_partition, report };
+        let Reply::Report(Report::Damage(files)) = self.repeat(0, &record, false, Some).await? else {
+            return Ok(Vec::new());
+        };
+        Ok(files)
     }
 
     async fn pages<K: Copy + Ord, V>(

@@ -5,7 +5,7 @@
 
 use super::{Admin, AdminError};
 use crate::health::explain;
-use kfs_machine::{AccountRecord, Conditions, Feature};
+use kfs_machine::{AccountRecord, Conditions, Feature, Problem};
 use proto::ServerId;
 use proto::log::{Log, Topic};
 use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerRecord};
@@ -130,6 +130,14 @@ impl Admin {
                 for (description, fix) in condition.problems().map(explain) {
                     let message = format!("server {server} {description}");
                     warnings.push(ServerWarning { server: server.to_string(), message, fix });
+                }
+                let server = server.to_string();
+                let is_active = status.servers.iter().any(|it| it.server == server && it.role == Role::Answering);
+                if is_active && condition.has(Problem::Damaged) && Feature::DamageReports.is_in(status.version) {
+                    for file in self.damaged_files().await? {
+                        let fix = "write it again from a backup, or delete it";
+                        warnings.push(ServerWarning { server: server.clone(), message: file.to_string(), fix });
+                    }
                 }
             }
         }

@@ -6,11 +6,12 @@ use crate::check::Report;
 use crate::data::DataDir;
 use crate::disk::Disk;
 use crate::packs::{self, LeftoverPack};
+use crate::unreadable::UnreadableFile;
 use anyhow::bail;
 use proto::config::{Config, Options, ServerOptions};
 use proto::outln;
 use std::path::PathBuf;
-use unreadable::{UnreadableFile, unreadable_files};
+use unreadable::unreadable_files;
 
 #[derive(clap::Args)]
 pub(super) struct Args {

@@ -6,18 +6,21 @@ use super::{Cluster, Setting, connected_by};
 use crate::admin::servers::{Role, ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::disk::shared::backups_beside;
-use crate::disk::{Databases, Files};
+use crate::disk::{Databases, Files, lacks_inodes};
 use crate::s3;
 use proto::log::kafka::{KafkaLog, acl, doctor};
 use proto::message::DiskSpace;
 use proto::print::report::Report;
+use rustix::fs::{Mode, OFlags, StatVfs};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 const FIX_CONFIG: &str = "correct the configuration file or the command line";
 const FIX_DATA: &str = "name the data directory with --data and run as its owner; `kfs-server init` creates one";
 /// As large as a pack file, so that a nearly full bucket refuses it too.
 const PROBE_BYTES: usize = 8 << 20;
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
     let mut report = Report::default();
@@ -68,14 +71,36 @@ fn bucket(dir: &Path, identity: &Identity, report: &mut Report) {
 
 fn disk(dir: &Path, report: &mut Report) {
     const FIX: &str = "free space on that disk, or enlarge it";
-    let stat = rustix::fs::statvfs(dir).map_err(|error| format!("cannot examine {}: {error}", dir.display()));
+    let Some(stat) = probe(dir) else {
+        let problem = format!("the disk of {} has not responded for {} s", dir.display(), DISK_TIMEOUT.as_secs());
+        return report.problem("disk", problem, "check that disk and the kernel's log");
+    };
+    let stat = stat.map_err(|error| format!("cannot examine {}: {error}", dir.display()));
     let Some(stat) = report.require("disk", stat, FIX_DATA) else { return };
+    if lacks_inodes(&stat) {
+        let problem = format!("{} has no free inodes, so the server refuses writes", dir.display());
+        return report.problem("disk", problem, "delete other programs' files from that disk, or enlarge it");
+    }
     let free = format!("{} has {} MiB free", dir.display(), stat.f_bavail.saturating_mul(stat.f_frsize) >> 20);
     match Files.room(dir) {
         DiskSpace::Enough => report.ok("disk", free),
         DiskSpace::Short => report.warning("disk", format!("{free} and is nearly full"), FIX),
         DiskSpace::Full => report.problem("disk", format!("{free}, so the server refuses writes"), FIX),
     }
+}
+
+/// Writes to the disk of `dir`, and measures it. `None` if the disk hangs.
+fn probe(dir: &Path) -> Option<rustix::io::Result<StatVfs>> {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let dir = dir.to_owned();
+    std::thread::spawn(move || {
+        // Only the time matters. A full or read-only disk fails at once.
+        if let Ok(file) = rustix::fs::open(&dir, OFlags::TMPFILE | OFlags::WRONLY, Mode::RUSR) {
+            let _ = rustix::fs::fsync(file);
+        }
+        let _ = sender.send(rustix::fs::statvfs(&dir));
+    });
+    receiver.recv_timeout(DISK_TIMEOUT).ok()
 }
 
 fn servers(setting: &Setting, report: &mut Report) {

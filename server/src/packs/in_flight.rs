@@ -45,6 +45,11 @@ impl InFlightIo {
         (now >= seen + CONFIRMATION_DELAY).then(|| now - since)
     }
 
+    /// The start of the oldest operation.
+    pub fn oldest(&self) -> Option<Instant> {
+        self.lock().since.values().next().map(|(since, _)| *since)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Operations> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

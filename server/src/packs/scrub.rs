@@ -3,6 +3,7 @@
 
 use super::buffers::Buffers;
 use super::{PackError, Packs};
+use crate::unreadable::UnreadableFile;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::planted::{Bug, planted};
@@ -92,6 +93,18 @@ impl Packs {
 
     pub(crate) fn is_unrepairable(&self, name: &ChunkName) -> bool {
         self.shared.unrepairable.lock().expect("nobody panics while holding it").contains(name)
+    }
+
+    pub(crate) fn unrepairable(&self) -> BTreeSet<ChunkName> {
+        self.shared.unrepairable.lock().expect("nobody panics while holding it").clone()
+    }
+
+    pub(crate) fn damaged_files(&self) -> Vec<UnreadableFile> {
+        self.shared.damaged_files.lock().expect("nobody panics while holding it").clone()
+    }
+
+    pub(crate) fn set_damaged_files(&self, files: Vec<UnreadableFile>) {
+        *self.shared.damaged_files.lock().expect("nobody panics while holding it") = files;
     }
 
     /// Takes the damaged chunks that are queued for repair.

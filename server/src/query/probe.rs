@@ -2,6 +2,7 @@
 
 use super::{Control, Query};
 use crate::report::Storage;
+use crate::unreadable::UnreadableFile;
 use kfs_machine::Condition;
 use proto::log::Topic;
 use proto::message::DiskSpace;
@@ -24,6 +25,7 @@ pub(crate) struct Progress {
     pub metadata_free_ratio: Option<f64>,
     pub condition: Condition,
     pub has_troubled_peer: bool,
+    pub damaged_files: Vec<UnreadableFile>,
     pub sessions: usize,
     /// The age of the oldest change that waits for a checkpoint.
     pub unsaved_for: Duration,

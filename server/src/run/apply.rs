@@ -453,6 +453,9 @@ impl Apply {
             applied => applied?,
         };
         let Some(mut applied) = applied else { return Ok(Urgency::Awaited) };
+        if by_server && self.state.ready && applied.skipped == Some(kfs_machine::effect::NOT_AUTHENTIC) {
+            self.state.fitness.note_foreign_record(now);
+        }
         let traffic = &self.sessions.traffic;
         durability::add_reports(partition, &self.packs, traffic, &record.value, &mut applied.effects, now)?;
         if let Some(header) = header.as_ref().filter(|header| header.kind == Kind::Request && applied.skipped.is_none())

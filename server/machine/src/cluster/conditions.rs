@@ -27,6 +27,11 @@ pub enum Problem {
     RestorePoints = 8,
     /// A Kafka quota has delayed the server recently.
     Throttled = 16,
+    /// A file has a damaged chunk that neither Kafka nor a running server can supply.
+    Damaged = 32,
+    DiskHangs = 64,
+    /// Server records under another cluster key are arriving.
+    OtherKey = 128,
 }
 
 impl Condition {
@@ -40,7 +45,8 @@ impl Condition {
 
     /// The problems in the set, worst first.
     pub fn problems(self) -> impl Iterator<Item = Problem> {
-        let all = [Problem::Full, Problem::LowDisk, Problem::Lagging, Problem::RestorePoints, Problem::Throttled];
+        use Problem::*;
+        let all = [DiskHangs, Full, Damaged, OtherKey, LowDisk, Lagging, RestorePoints, Throttled];
         all.into_iter().filter(move |problem| self.has(*problem))
     }
 

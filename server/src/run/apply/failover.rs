@@ -314,6 +314,9 @@ impl Apply {
         let has_outage = self.packs.bucket().is_some_and(|bucket| bucket.has_outage());
         if self.packs.is_bucket_stalled(now) || (has_outage && fault.is_some()) {
             tracing::error!("this server cannot use its bucket and fails over to a standby; check the object store");
+        } else if fault.is_some() && condition.has(Problem::DiskHangs) {
+            let (description, fix) = explain(Problem::DiskHangs);
+            tracing::error!("this server {description}, and fails over to a standby; {fix}");
         } else if let Some(fault) = fault {
             tracing::error!(
                 "this server {fault} and fails over to a standby; check its ACLs and its broker connections"

@@ -4,11 +4,13 @@
 
 use super::Apply;
 use crate::error::ServerError;
+use crate::partition::Partition;
 use crate::replica::lag::Lag;
 use kfs_machine::{Condition, Conditions, Problem};
 use proto::ServerId;
 use proto::log::kafka::incidents;
 use proto::message::{DiskSpace, Progress};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The health data that decides whether this server resigns or thins history.
@@ -18,7 +20,18 @@ pub(super) struct Fitness {
     others: Conditions,
     lag: Lag,
     do_restore_points_fail: bool,
+    /// The first and the latest of a series of server records under another key.
+    foreign_records: Option<(Instant, Instant)>,
 }
+
+/// A disk operation that takes this long counts as hung. It is shorter than the checks that detect a stuck consumer.
+const SLOW_IO: Duration = Duration::from_secs(8);
+/// A large checkpoint can take several seconds on a disk that works.
+const SLOW_CHECKPOINT: Duration = Duration::from_secs(30);
+/// A server sends a heartbeat at least every 10 s, so a series ends after this pause.
+const FOREIGN_PAUSE: Duration = Duration::from_secs(25);
+/// A shorter series can be the last records from before a rekey.
+const MIN_FOREIGN_SERIES: Duration = Duration::from_secs(5);
 
 impl Fitness {
     pub fn may_thin(&self) -> bool {
@@ -27,6 +40,16 @@ impl Fitness {
 
     pub fn can_serve(&self, other: &ServerId) -> bool {
         self.others.get(other).is_some_and(|other| other.can_serve())
+    }
+
+    pub fn note_foreign_record(&mut self, now: Instant) {
+        let series = self.foreign_records.filter(|(_, last)| now < *last + FOREIGN_PAUSE);
+        self.foreign_records = Some((series.map_or(now, |(first, _)| first), now));
+    }
+
+    fn sees_other_key(&self, now: Instant) -> bool {
+        self.foreign_records
+            .is_some_and(|(first, last)| last >= first + MIN_FOREIGN_SERIES && now < last + FOREIGN_PAUSE)
     }
 
     pub fn has_troubled_peer(&self) -> bool {
@@ -44,6 +67,16 @@ impl Apply {
             .with(Problem::Lagging, fitness.lag.is_lagging())
             .with(Problem::RestorePoints, fitness.do_restore_points_fail)
             .with(Problem::Throttled, incidents::last_throttle().is_some())
+            .with(Problem::Damaged, !self.packs.damaged_files().is_empty())
+            .with(Problem::DiskHangs, self.disk_hangs(now))
+            .with(Problem::OtherKey, fitness.sees_other_key(now))
+    }
+
+    fn disk_hangs(&self, now: Instant) -> bool {
+        // With a bucket, a checkpoint also waits for uploads.
+        let checkpoints = self.partitions.iter().filter_map(Partition::writing_since);
+        self.packs.waits_for_disk_since().is_some_and(|since| now >= since + SLOW_IO)
+            || self.packs.bucket().is_none() && checkpoints.min().is_some_and(|since| now >= since + SLOW_CHECKPOINT)
     }
 
     pub(super) fn conditions(&mut self) -> Result<Conditions, ServerError> {

@@ -23,6 +23,7 @@ impl Apply {
             metadata_free_ratio: self.metadata_disk.free_ratio(),
             condition: self.condition(tokio::time::Instant::now()),
             has_troubled_peer: self.state.fitness.has_troubled_peer(),
+            damaged_files: self.packs.damaged_files(),
             sessions: self.sessions.count(),
             unsaved_for: unsaved.map(|since| since.elapsed()).unwrap_or_default(),
             next_offsets: offsets.collect(),

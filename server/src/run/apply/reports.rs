@@ -16,6 +16,7 @@ const PAGE_ENTRIES: usize = 512;
 impl Apply {
     pub(super) fn report(&mut self, request: &ReportRequest, now: Instant) -> Report {
         match *request {
+            ReportRequest::Damage => Report::Damage(self.packs.damaged_files()),
             ReportRequest::Usage { after } => {
                 let homes = self.usage_by_home().into_iter().filter(|(home, _)| Some(*home) > after);
                 Report::Usage(homes.take(PAGE_ENTRIES).collect())
