@@ -7,14 +7,18 @@ clears the modules that remain, newest first.
 import atexit
 import contextlib
 import ctypes
+import functools
 import gc
 import gzip
 import io
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from types import GeneratorType, ModuleType
 from typing import Any
+
+from ._stack import uncaught_error
 
 #: Python exits with this status if it cannot flush its standard output.
 _UNFLUSHED_STATUS = 120
@@ -44,6 +48,21 @@ def register(after_handlers: Callable[[], None], after_finalizers: Callable[[], 
     atexit.register(id, OnRelease(prepare))
     # Python keeps this hook until its very end, and with it the module and all that the two functions need.
     os.register_at_fork(before=lambda: (module, after_finalizers))
+
+
+def on_fatal_error(action: Callable[[BaseException | None], None]) -> None:
+    """Passes on the exception that ends the program. This does not depend on the order of Python's teardown."""
+    atexit.register(lambda: action(uncaught_error()))
+    plain_exit = sys.exit
+
+    # Python shows no exit code the status, or the exception that `except: sys.exit(1)` was handling.
+    @functools.wraps(plain_exit)
+    def noting_exit(status: Any = None, /) -> None:
+        if status not in (None, 0) and threading.current_thread() is threading.main_thread():
+            action(sys.exc_info()[1])
+        plain_exit(status)
+
+    sys.exit = noting_exit  # type: ignore[assignment]
 
 
 def release_main_variables() -> None:

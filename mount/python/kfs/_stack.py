@@ -47,6 +47,28 @@ def is_dropping_an_exception() -> bool:
     return False
 
 
+def recognizes_dropped_exceptions() -> bool:
+    """Whether `is_dropping_an_exception` works with this Python's bytecode."""
+    answers = []
+
+    class Probe:
+        def __del__(self) -> None:
+            answers.append(is_dropping_an_exception())
+
+    def fail(_held: Probe) -> None:
+        raise KeyError
+
+    try:  # noqa: SIM105
+        fail(Probe())
+    except KeyError:
+        pass
+    try:  # noqa: SIM105
+        fail(Probe())
+    except KeyError as _error:
+        pass
+    return answers == [True, True]
+
+
 def is_called_by(module: str) -> bool:
     """Whether code of this module has called the function that asks."""
     caller = sys._getframe(1).f_back

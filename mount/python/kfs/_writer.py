@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import IO, Any, BinaryIO
+from typing import IO, Any, BinaryIO, NoReturn
 
 from . import _child, _exit, _stack
 from ._child import Channel
@@ -25,6 +25,7 @@ from ._tree import Tree
 
 _NEVER_CLOSED = "it was never closed; use `with`, or call close()"
 _UNCAUGHT = "it was still open after an exception"
+_SEES_EXCEPTIONS = _stack.recognizes_dropped_exceptions()
 
 
 class Writer(io.BufferedIOBase):
@@ -121,7 +122,10 @@ class Writer(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is not None:
+        if kind in (SystemExit, GeneratorExit):
+            # These print no traceback, so the program seems to succeed.
+            self._abandon(f"a {kind.__name__} left its `with` block; commit() publishes it even then")
+        elif kind is not None:
             self.discard()
         elif not self.closed:
             self._finish(self._autocommit)
@@ -135,6 +139,9 @@ class Writer(io.BufferedIOBase):
         else:
             # In a cycle, wrappers may be finalized later and still write. This object is released after all of them.
             self._publisher = _exit.OnRelease(partial(_finish_dropped, self._draft, self.mode, self._autocommit))
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError(f"{self.path}: cannot pickle a file that is open for writing; write a local file, and put it")
 
     def _dealloc_warn(self, wrapper: object) -> None:
         """TextIOWrapper and BufferedWriter call this before their finalizer closes them."""
@@ -182,6 +189,10 @@ class _Opening:
         self._thread = threading.current_thread()
         self._errors = [*_stack.handled_errors(), _stack.uncaught_error()]
         self._discards_unclosed = discard_unclosed
+        self._has_failed = False
+
+    def note_fatal(self, error: BaseException | None) -> None:
+        self._has_failed |= self._is_new(error)
 
     def doubt_closed(self) -> str | None:
         error = sys.exc_info()[1]
@@ -192,7 +203,7 @@ class _Opening:
     def doubt_dropped(self) -> str | None:
         if self._discards_unclosed or os.getpid() != self.pid:
             return _NEVER_CLOSED
-        if self._thread is threading.main_thread() and self._is_new(_stack.uncaught_error()):
+        if self._has_failed or (self._thread is threading.main_thread() and self._is_new(_stack.uncaught_error())):
             return _UNCAUGHT
         # The collector can run during any exception. A file that this one concerns is kept alive by its traceback.
         if _stack.is_collecting_cycles() and not isinstance(sys.exc_info()[1], GeneratorExit):
@@ -200,8 +211,6 @@ class _Opening:
         return self.doubt_closed() or (_UNCAUGHT if _stack.is_dropping_an_exception() else None)
 
     def doubt_at_exit(self) -> str | None:
-        if self._is_new(_stack.uncaught_error()):
-            return _UNCAUGHT
         if self._thread.daemon and self._thread.is_alive():
             return "Python ended while a daemon thread had it open; join that thread"
         return self.doubt_dropped()
@@ -228,6 +237,9 @@ def _finish_dropped(draft: Draft, mode: str, publish: bool) -> None:
         _unclosed.pop(draft, None)
         return
     try:
+        if not _SEES_EXCEPTIONS:
+            doubt = "this Python hides from kfs whether an exception has interrupted it; check it, and upgrade kfs"
+            warnings.warn(f"{draft.path} was never closed, and {doubt}", RuntimeWarning, stacklevel=3)
         # Python hides an exception in `fs.open(path, "w").write(make())` from the finalizer.
         if draft.is_written or "w" not in mode or not _has_content(draft):
             _finish(draft, mode, publish)
@@ -250,8 +262,13 @@ def _open_writers() -> list[Writer]:
     return [writer for reference in list(_unclosed.values()) if (writer := reference()) is not None]
 
 
+def _note_fatal(error: BaseException | None) -> None:
+    for writer in _open_writers():
+        writer._opening.note_fatal(error)
+
+
 def _prepare_exit() -> None:
-    """Runs before Python forgets its uncaught exception, and before it finalizes its modules' objects."""
+    """Runs before Python finalizes its modules' objects."""
     with contextlib.ExitStack() as each:
         for writer in _open_writers():
             if reason := writer._opening.doubt_at_exit():
@@ -288,4 +305,5 @@ def _report_failure() -> None:
 # Keeps each draft out of the garbage that its writer is in, so that its socket and compressor are not finalized first.
 _unclosed: dict[Draft, weakref.ref[Writer]] = {}
 _failed_processes: set[int] = set()
+_exit.on_fatal_error(_note_fatal)
 _exit.register(after_handlers=_prepare_exit, after_finalizers=_publish_remaining)

@@ -22,16 +22,18 @@ os.umask(0o022)
 
 def pytest_addoption(parser):
     parser.addoption("--every-pattern", action="store_true", help="run all of fsspec's glob cases, not a sample")
-    parser.addoption("--tier", default="quick", help="quick, ci, or both with a comma; ci is test_comparison.py")
+    parser.addoption("--tier", default="quick", help="quick, ci, or both with a comma")
 
 
 def pytest_ignore_collect(collection_path, config):
-    tier = "ci" if collection_path.name == "test_comparison.py" else "quick"
-    return tier not in config.getoption("--tier").split(",") or None
+    """Tier quick lacks the libraries that the comparison imports."""
+    return (collection_path.name == "test_comparison.py" and "ci" not in config.getoption("--tier").split(",")) or None
 
 
 def pytest_collection_modifyitems(config, items):
-    """With debug programs, fsspec's glob cases take longer than all other tests together."""
+    tiers = config.getoption("--tier").split(",")
+    items[:] = [item for item in items if ("ci" if item.get_closest_marker("ci") else "quick") in tiers]
+    # With debug programs, fsspec's glob cases take longer than all other tests together.
     cases = [item for item in items if "glob_edge_cases" in item.name]
     for index, case in enumerate(cases):
         # The step does not divide the number of patterns, so copy, get and put run different ones.

@@ -32,6 +32,7 @@ import zarr
 from support import run
 
 pytestmark = [
+    pytest.mark.ci,
     pytest.mark.skipif(sys.version_info < (3, 11), reason="zarr 3 needs Python 3.11"),
     pytest.mark.filterwarnings("error::kfs.DiscardedWarning", "ignore:Consolidated metadata"),
 ]

@@ -108,6 +108,51 @@ def test_exceptions_keep_the_old_content_of_unclosed_files(fs, top):
     assert contents(fs, top) == {"old": b"old"}
 
 
+@pytest.mark.parametrize(
+    ("ending", "status", "content"),
+    [("fail(1)", 1, b"old"), ("fail(0)", 0, b"new"), ("sys.exit(3)", 3, b"new")],
+)
+def test_an_exit_keeps_the_old_content_if_it_reports_an_exception(fs, top, ending, status, content):
+    code = f"""
+        def fail(status):
+            try:
+                raise KeyError
+            except KeyError:
+                sys.exit(status)
+        def main():
+            local = fs.open(f"{{sys.argv[1]}}/local", "w")
+            local.write("new"), outer.write(b"new")
+            {ending}
+        outer = fs.open(f"{{sys.argv[1]}}/outer", "wb")
+        main()
+    """
+    fs.pipe({f"{top}/local": b"old", f"{top}/outer": b"old"})
+    assert finish(code, top) == status
+    assert contents(fs, top) == {"local": content, "outer": content}
+
+
+@pytest.mark.parametrize("is_known", [True, False])
+def test_only_an_unknown_python_warns_of_an_unclosed_file(fs, top, capfd, is_known):
+    code = f"""
+        import atexit, dis
+        if not {is_known}:
+            dis.opname[dis.opmap["POP_EXCEPT"]] = "RENAMED"
+            # This `atexit` never releases the arguments of its handlers.
+            register, sys.kept = atexit.register, []
+            atexit.register = lambda *arguments: sys.kept.append(arguments) or register(*arguments)
+        import kfs
+        fs = kfs.KfsFileSystem()
+        fs.open(f"{{sys.argv[1]}}/dropped", "wb").write(b"new")
+        file = fs.open(f"{{sys.argv[1]}}/interrupted", "wb")
+        file.write(b"half")
+        raise KeyError
+    """
+    with start_python(code, top, imports_kfs=False) as process:
+        assert process.wait(BOUND_SECS) == 1
+    assert contents(fs, top) == {"dropped": b"new"}
+    assert ("upgrade kfs" in capfd.readouterr().err) != is_known
+
+
 def test_the_exit_discards_the_file_of_a_daemon_thread(fs, top):
     code = """
         import threading

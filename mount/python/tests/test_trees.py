@@ -56,6 +56,7 @@ def test_a_download_is_private_until_it_has_the_old_files_permissions(fs, top, t
     assert fs.info(f"{top}/from-acl")["mode"] == 0o600
 
 
+@pytest.mark.ci
 def test_copies_continue_past_bad_entries_and_name_them(fs, top, tmp_path):
     good = [f"good/{number}" for number in range(40)]
     fs.pipe({f"{top}/source/{name}": b"x" for name in ["a-file", "a-folder/inside", *good]})
@@ -129,6 +130,7 @@ def link(mounted, **targets):
     run("kfs", "flush", mounted)
 
 
+@pytest.mark.ci
 def test_reads_follow_symlinks(fs, top, mounted, tmp_path):
     fs.pipe({f"{top}/store/a": b"one", f"{top}/set/plain": b"two"})
     link(mounted / "set", file="../store/a", folder="../store")
@@ -147,6 +149,7 @@ def test_reads_follow_symlinks(fs, top, mounted, tmp_path):
     assert (fs.ls(f"{top}/set"), fs.cat(f"{top}/store/a")) == ([], b"one")
 
 
+@pytest.mark.ci
 def test_a_symlink_that_cannot_be_followed_is_never_omitted(fs, top, mounted, tmp_path):
     fs.pipe({f"{top}/a/file": b"x", f"{top}/b/file": b"x"})
     link(mounted, absolute="/etc", broken="none", loop=".")

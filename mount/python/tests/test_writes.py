@@ -4,6 +4,7 @@ import errno
 import gc
 import gzip
 import os
+import pickle
 import signal
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -210,12 +211,45 @@ def test_concurrent_appends_all_arrive(dev, fs, top, path):
     assert (fs.cat(f"{top}/new"), fs.info(f"{top}/new")["mode"]) == (b"", 0o644)
 
 
-def test_an_append_with_more_extents_than_one_write_takes(fs, path):
-    block = b"x" + bytes(MIB // 2 - 1)
-    with fs.open(path, "ab") as file:
-        file.writelines([block] * 260 + [bytes(MIB)])
-    assert fs.size(path) == 3 + 131 * MIB
-    assert fs.cat_ranges([path] * 2, [0, -MIB - len(block)], [5, None]) == [b"oldx\0", block + bytes(MIB)]
+#: Each takes an extent, and one write takes 255.
+BLOCK = b"x" + bytes(MIB // 2 - 1)
+
+
+@pytest.mark.ci
+def test_a_large_append_keeps_the_file_that_a_mount_has_open(dev, fs, path):
+    with open(f"{dev.mount}{path}", "ab", buffering=0) as mounted:
+        with fs.open(path, "ab") as file:
+            file.writelines([BLOCK] * 255 + [bytes(MIB)] + [BLOCK] * 260 + [bytes(MIB)])
+        mounted.write(b"mount")
+        os.fsync(mounted.fileno())
+    assert fs.cat(path) == b"".join([b"old", BLOCK * 255, bytes(MIB), BLOCK * 260, bytes(MIB), b"mount"])
+
+
+@pytest.mark.ci
+def test_of_two_large_appends_both_are_whole_or_one_raises(fs, path):
+    blocks = [BLOCK, BLOCK.replace(b"x", b"y")]
+    files = [fs.open(path, "ab") for _ in blocks]
+    for file, block in zip(files, blocks, strict=True):
+        file.writelines([block] * 260)
+    with ThreadPoolExecutor(2) as pool:
+        errors = [str(done.exception() or "") for done in [pool.submit(file.close) for file in files]]
+    marks = fs.cat(path).replace(b"\0", b"")
+    assert len(marks) == 3 + 2 * 260
+    for mark, error in zip([b"x", b"y"], errors, strict=True):
+        assert error == "" if mark * 260 in marks else "another writer" in error
+
+
+def test_a_silent_exception_in_a_with_block_warns(fs, path):
+    for error in (SystemExit, GeneratorExit):
+        with pytest.warns(kfs.DiscardedWarning), pytest.raises(error), fs.open(path, "wb") as file:
+            file.write(b"new")
+            raise error
+    assert fs.cat(path) == b"old"
+
+
+def test_pickling_a_writer_says_what_to_do(fs, path):
+    with fs.open(path, "w+b") as file, pytest.raises(TypeError, match="write a local file"):
+        pickle.dumps(file)
 
 
 @pytest.mark.parametrize("mode", ["wb", "w+b", "r+b", "rb+", "a+b"])
