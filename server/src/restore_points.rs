@@ -67,6 +67,11 @@ impl Scheduler {
         })
     }
 
+    /// The number of points in the bucket, if it answers.
+    pub fn stored_points(&self) -> Option<usize> {
+        Listing::read(&self.bucket).ok().map(|listing| listing.points.len())
+    }
+
     /// Starts the scheduler's thread, which does not delay the server's exit. The next run deletes an unfinished point.
     pub fn start(self, server: StateAccess) -> Result<()> {
         std::thread::Builder::new().name("kfs-points".into()).spawn(move || self.run(&server))?;
@@ -166,6 +171,9 @@ struct Pruned {
 fn delete_expired(bucket: &Bucket, count: usize) -> Result<Pruned> {
     let Listing { points, parts } = Listing::read(bucket)?;
     let (expired, mut remaining) = split_expired(points, count);
+    if expired.len() > 1 {
+        tracing::warn!("deleting {} restore points, to keep {count}", expired.len());
+    }
     let mut failures = Vec::new();
     let mut delete = |path: &object_store::path::Path| {
         failures.len() < MAX_FAILED_DELETIONS

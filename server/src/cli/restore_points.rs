@@ -1,6 +1,7 @@
 //! The flags that schedule restore points.
 
 use super::Setting;
+use super::remove::{confirm_erasure, is_interactive};
 use crate::restore_points::{Schedule, Scheduler};
 use anyhow::Result;
 use std::time::Duration;
@@ -23,7 +24,17 @@ impl ScheduleArgs {
             return Ok(None);
         };
         let schedule = Schedule { interval, count: count.into() };
-        Scheduler::open(schedule, &setting.data, setting.key_file.as_deref()).map(Some)
+        let scheduler = Scheduler::open(schedule, &setting.data, setting.key_file.as_deref())?;
+        // A service must not wait for the bucket. It logs the number instead.
+        if is_interactive()
+            && let Some(stored) = scheduler.stored_points().filter(|stored| *stored > schedule.count)
+        {
+            confirm_erasure(
+                &format!("deletes up to {} of the {stored} restore points", stored - schedule.count),
+                false,
+            )?;
+        }
+        Ok(Some(scheduler))
     }
 }
 

@@ -1,19 +1,21 @@
 //! `kfs snapshot`, and the scope that it shares with `kfs history`.
 
 use crate::cli::connection;
-use crate::cli::terminal::Terminal;
+use crate::cli::terminal::{Terminal, ask};
 use crate::location::Location;
 use anyhow::ensure;
+use indicatif::BinaryBytes;
 use kfs_client::connect::Access;
 use kfs_engines::history::snapshots;
 use kfs_engines::history::when::{self, Moment, describe, local_time, version_id};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
 use kfs_sys::text::{printable, shown};
-use proto::message::{FileKind, Op, Role, SessionOp, ShareInfo, Snapshot};
+use proto::message::{FileKind, HistoryRequest, Op, Role, SessionOp, ShareInfo, Snapshot};
 use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
+use std::io::IsTerminal;
 
 /// Whose history a command is about: the user's own, or a share's.
 #[derive(clap::Args)]
@@ -99,6 +101,9 @@ pub enum SnapshotCommand {
     Delete {
         #[command(flatten)]
         scope: Scope,
+        /// Do not ask on a terminal before versions that only snapshots keep are erased.
+        #[arg(short, long)]
+        yes: bool,
         name: String,
     },
 }
@@ -110,11 +115,29 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
             Ok(outln!("created snapshot {name} of version {}", describe(&mark))?)
         }),
         SnapshotCommand::List { scope, json } => scope.run(false, async |tree| list(&tree.session, json).await),
-        SnapshotCommand::Delete { scope, name } => scope.run(true, async |tree| {
+        SnapshotCommand::Delete { scope, yes, name } => scope.run(true, async |tree| {
+            if let bytes @ 1.. = tree.session.manage(HistoryRequest::Usage).await?.pinned_bytes {
+                confirm_erasure(
+                    &format!("up to {} of versions that only snapshots keep", BinaryBytes(bytes)),
+                    yes,
+                    "the snapshot stays",
+                )
+                .await?;
+            }
             snapshots::delete(tree, &name).await?;
             Ok(outln!("deleted snapshot {}", printable(name.as_bytes()))?)
         }),
     }
+}
+
+/// Asks on a terminal before `what` is deleted for good. A script gets a warning instead.
+pub async fn confirm_erasure(what: &str, is_confirmed: bool, if_declined: &'static str) -> anyhow::Result<()> {
+    if is_confirmed || !std::io::stdin().is_terminal() {
+        proto::errln!("kfs: warning: this deletes {what}");
+        return Ok(());
+    }
+    ensure!(ask(&format!("Permanently delete {what}?")).await?, if_declined);
+    Ok(())
 }
 
 /// Runs `work` and prints its message once the change is durable.

@@ -1,8 +1,8 @@
 //! `kfs history`: its size, its retention and purges.
 
-use super::manage::{Scope, change};
+use super::manage::{Scope, change, confirm_erasure};
 use crate::cli::connection;
-use crate::cli::terminal::{Terminal, ask};
+use crate::cli::terminal::Terminal;
 use crate::location::Location;
 use anyhow::{Context, Result, ensure};
 use indicatif::BinaryBytes;
@@ -133,13 +133,13 @@ async fn set_retention(session: &Session, duration: Duration, is_confirmed: bool
     let current = session.manage(HistoryRequest::Usage).await?;
     if retention_ms < current.retention_ms {
         let (old, new) = (duration_text(current.retention_ms), duration_text(retention_ms));
-        let erased = format!("all history older than {new}, up to {}", BinaryBytes(current.bytes));
-        if !is_confirmed && std::io::stdin().is_terminal() {
-            let question = format!("History is kept for {old}. Permanently delete {erased}?");
-            ensure!(ask(&question).await?, "the retention is unchanged");
-        } else {
-            proto::errln!("kfs: warning: this deletes {erased}");
-        }
+        let size = BinaryBytes(current.bytes);
+        confirm_erasure(
+            &format!("all history older than {new} (it is kept for {old}), up to {size}"),
+            is_confirmed,
+            "the retention is unchanged",
+        )
+        .await?;
     }
     let usage =
         erase(session, HistoryRequest::SetRetention { retention_ms }).await.context("cannot set the retention")?;
@@ -198,7 +198,8 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
 
 async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) -> Result<()> {
     let name = shown(path);
-    confirm_purge(&name, is_confirmed).await?;
+    let versions: usize = purges.iter().map(|purge| purge.versions.len()).sum();
+    confirm_purge(&format!("{name}, with its {versions} versions"), is_confirmed).await?;
     let mut copies = Vec::new();
     for purge in &purges {
         // The search needs the versions, but its failure must not prevent the purge.
@@ -249,9 +250,6 @@ async fn wait_until_freed(session: &Session) -> Result<HistoryUsage> {
 }
 
 async fn confirm_purge(subject: &str, is_confirmed: bool) -> Result<()> {
-    if !is_confirmed {
-        ensure!(std::io::stdin().is_terminal(), "a purge cannot be undone; confirm it with --yes");
-        ensure!(ask(&format!("Permanently delete the history of {subject}?")).await?, "nothing was purged");
-    }
-    Ok(())
+    ensure!(is_confirmed || std::io::stdin().is_terminal(), "a purge cannot be undone; confirm it with --yes");
+    confirm_erasure(&format!("the history of {subject}"), is_confirmed, "nothing was purged").await
 }
