@@ -305,11 +305,24 @@ git_rules() {
     test "$(anna ls /code/app | xargs)" = '.gitignore main.c new.c'
 }
 
+# The folder remembers its rules as 0.1.4 applied them: across the border of a repository, and to tracked files.
+repositories() {
+    git init -q code
+    git init -q code/app
+    git -C code/app add -f .env
+    echo main.c >>code/app/.git/info/exclude
+    anna sync code --once
+    anna status code >status
+    grep 'app/build\.log.*it was ignored until' status
+    test "$(anna ls /code/app | xargs)" = '.env .git .gitignore main.c'
+    test -e code/app/main.c
+}
+
 # The rule for logs and the marker are above the share.
 shared_project() {
     echo new | tee code/project/new.{c,log}
     anna sync code --once
-    echo reply >member/reply.c
+    echo reply | tee member/{reply.c,.env}
     bob sync member --once
     anna sync code --once
     test "$(cat member/new.c code/project/{reply.c,.env} | xargs)" = 'new reply private'

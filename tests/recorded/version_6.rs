@@ -40,6 +40,15 @@ async fn git_rules_and_share_keys_of_sync_are_used() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a disk image")]
+async fn an_upgraded_sync_uploads_only_the_ignored_files_that_git_tracks() {
+    let team = unpack(6);
+    let server = team.resume().await.unwrap();
+    team.run("on_disk repositories").unwrap();
+    server.stop().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_incremental_backup_restores_without_its_base_and_serves_as_one() {
     let mut team = unpack(6);
     team.run("restore_without_base").unwrap();

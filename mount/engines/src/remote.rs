@@ -6,6 +6,7 @@ mod edit;
 mod entry;
 mod error;
 mod feed;
+pub mod git_marker;
 mod glob;
 mod page_reader;
 mod path;

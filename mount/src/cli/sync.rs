@@ -56,7 +56,7 @@ pub(super) struct SyncArgs {
     revert: bool,
     #[command(flatten)]
     choices: ChoiceArgs,
-    /// Run this program with a title and a text for each question of a running sync, or `none`.
+    /// Run this program with a title and a text for each question of a running sync, and when its quota is full; or `none`.
     #[arg(long, value_name = "PROGRAM", env = "KFS_SYNC_NOTIFY", default_value = desktop::DEFAULT_PROGRAM)]
     notify: OsString,
     /// Serve Prometheus metrics on PORT (loopback) or IP:PORT.

@@ -8,7 +8,7 @@ pub mod transfers;
 mod unclosed;
 mod unsent;
 
-use crate::local::{Disk, Staged, conflict, disk};
+use crate::local::{Disk, Staged, conflict, disk, git};
 use crate::model::{Base, Busy, Content, FileId, Item, Items, Node, RelPath, Side, Sides, Stamp};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
@@ -43,7 +43,11 @@ pub struct Executor<'a> {
 enum Outcome {
     Done(Update),
     /// A download that must be on disk before it gets its name.
-    Staged(Staged, Box<Base>),
+    Staged {
+        staged: Staged,
+        base: Box<Base>,
+        is_conflict: bool,
+    },
 }
 
 impl Executor<'_> {
@@ -54,15 +58,20 @@ impl Executor<'_> {
             let (mut running, mut downloads) = (running.buffer_unordered(files_in_flight()), Vec::new());
             while let Some((action, outcome)) = running.next().await {
                 match outcome {
-                    Ok(Outcome::Staged(staged, base)) => downloads.push((action, staged, base)),
+                    Ok(Outcome::Staged { staged, base, is_conflict }) => {
+                        downloads.push((action, staged, base, is_conflict))
+                    }
                     Ok(Outcome::Done(update)) => done(action, Ok(update)),
                     Err(error) => done(action, Err(error)),
                 }
             }
-            let files = downloads.iter().map(|(_, staged, _)| staged.0.clone()).collect();
+            let files = downloads.iter().map(|(_, staged, ..)| staged.0.clone()).collect();
             self.disk.flush(&files).context("cannot flush downloads to the local disk")?;
-            for (action, staged, base) in downloads {
-                done(action, self.install(action, &staged).map(|()| Update::Set(action.path.clone(), base)));
+            for (action, staged, base, is_conflict) in downloads {
+                done(
+                    action,
+                    self.install(&action.path, &staged, is_conflict).map(|()| Update::Set(action.path.clone(), base)),
+                );
             }
         }
         Ok(())
@@ -116,7 +125,7 @@ impl Executor<'_> {
             self.merge_modes(path, item, base).await?;
         }
         match outcome {
-            Outcome::Staged(_, mut base) if item.frozen == Some(Side::Local) => {
+            Outcome::Staged { mut base, .. } if item.frozen == Some(Side::Local) => {
                 // The remote file keeps its name too, so that the upload in the next round inherits its attributes.
                 let ((dir, name), ino) = (self.conflict_place(path)?, base.nodes.remote.ino());
                 let local = node(item, Side::Local);
@@ -132,8 +141,9 @@ impl Executor<'_> {
         }
     }
 
-    fn install(&self, Action { path, step }: &Action, staged: &Staged) -> Result<()> {
-        let install = if *step == Step::Compare { Disk::install_beside } else { Disk::install };
+    fn install(&self, path: &RelPath, staged: &Staged, is_conflict: bool) -> Result<()> {
+        ensure!(!git::is_rewriting(self.disk, path), Busy::Open);
+        let install = if is_conflict { Disk::install_beside } else { Disk::install };
         install(self.disk, staged, path, self.items[path].now.local)
     }
 

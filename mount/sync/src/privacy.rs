@@ -8,6 +8,10 @@ mod memory;
 pub mod pauses;
 mod secrets;
 mod sources;
+mod tracked;
 mod withheld;
+mod work_trees;
 
-pub use {exposed::*, lookout::*, memory::*, secrets::*, sources::*, withheld::*};
+pub use {
+    exposed::*, lookout::*, memory::*, secrets::*, sources::*, tracked::may_upload_tracked, withheld::*, work_trees::*,
+};

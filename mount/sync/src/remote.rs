@@ -3,18 +3,24 @@
 mod keys;
 mod links;
 pub mod search;
+mod versions;
 
 use crate::events::{Events, follow_feed};
+use crate::local::Disk;
 use crate::model::{Busy, Node, RelPath, is_reserved};
 use crate::state::{Note, Pairing, State};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use indicatif::ProgressBar;
 use keys::ShareKeys;
 use kfs_client::Client;
 use kfs_engines::history::renames::path_of;
+use kfs_engines::remote::git_marker;
 use kfs_engines::remote::place::{Place, is_visible, link_target, locate, share_path};
 use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, Tree, join, names};
+use kfs_engines::transfer::download::Download;
+use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::{Overwrite, Uploader};
 use links::Links;
 use proto::chunk::CHUNK_BYTES;
@@ -39,6 +45,8 @@ pub struct Namespace {
 pub struct Namespaces {
     pub top: Namespace,
     pub links: Links,
+    /// Whether the root is in a share, and obeys git's marker in a directory above that share.
+    pub has_outer_git_marker: bool,
     keys: ShareKeys,
     shares: BTreeMap<NamespaceId, Namespace>,
     /// Each share is synced at one path only. Otherwise, deleting its second local copy would delete both.
@@ -87,6 +95,7 @@ impl Namespaces {
         Ok(Namespaces {
             top,
             links: Links::load(state)?,
+            has_outer_git_marker: false,
             keys,
             shares: BTreeMap::new(),
             entrances: state.load(Note::Entrances)?,
@@ -123,6 +132,15 @@ impl Namespaces {
             namespace.is_read_only = role(namespace.client.namespace()).is_some_and(|role| !role.can_write());
         }
         Ok(())
+    }
+
+    /// Whether a directory above the folder's has git's marker.
+    pub async fn find_git_marker(&mut self) -> Result<bool> {
+        let home = self.top.client.home();
+        let home = Tree::live(Session::Direct(home.clone()), home.root());
+        let found = git_marker::find_above(&home, &self.top.tree, &self.remote_root).await?;
+        self.has_outer_git_marker = found.is_some_and(|id| id != self.top.client.namespace());
+        Ok(found.is_some())
     }
 
     /// Follows the link at `path`, which has this target.
@@ -284,6 +302,19 @@ impl Namespace {
         append(node.size, &[])?;
         buffer.chunks(CHUNK_BYTES).for_each(sink);
         Ok(())
+    }
+
+    /// Whether two files have the same content. It usually needs no download.
+    pub async fn equals_local(&self, path: &RelPath, local: Node, remote: Node, disk: &Disk) -> Result<bool> {
+        let file = disk.open(path, local)?;
+        let flow = Flow::new(Rate::default());
+        let allowance = &flow.admit(remote.size).await;
+        let progress = &ProgressBar::hidden();
+        let download =
+            Download { tree: &self.tree, path: path.as_path().as_os_str(), ino: remote.ino(), allowance, progress };
+        let attr = download.compare(&file, &self.client, |_| ()).await?;
+        disk.ensure_idle(path, local)?;
+        Ok(attr.is_some_and(|attr| Node::remote(&attr).stamp == remote.stamp))
     }
 
     async fn follow(&mut self, root: Bytes, local: RelPath, events: &Arc<Events>) -> Result<()> {

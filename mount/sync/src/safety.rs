@@ -7,5 +7,6 @@ mod differences;
 mod filling;
 mod guard;
 mod merge;
+mod repositories;
 
-pub use {deletions::*, dependencies::*, differences::*, filling::*, guard::*, merge::*};
+pub use {deletions::*, dependencies::*, differences::*, filling::*, guard::*, merge::*, repositories::*};

@@ -3,6 +3,7 @@
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
 pub mod joins;
+mod markers;
 pub mod moves;
 pub mod relocated;
 mod remote;
@@ -10,13 +11,17 @@ pub mod survey;
 
 use crate::events::{Freshness, LocalWatcher};
 use crate::local::conflict::is_conflict_copy;
-use crate::local::{Disk, RuleFile, Rules, hash_blocks, is_mountpoint, is_open_for_writing, modes, stat};
+use crate::local::git::{self, Index};
+use crate::local::{Disk, RuleFile, RuleKind, Rules, hash_blocks, is_mountpoint, is_open_for_writing, modes, stat};
 use crate::model::{
-    Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope, Side, Sketch, Skip,
-    Stamp, is_reserved,
+    Base, Busy, Direction, FileId, GIT_MARKER, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope,
+    Side, Sketch, Skip, Stamp, is_reserved,
 };
 use crate::plan::renames;
-use crate::privacy::{Cause, Layer, Links, Sources, Visit, Withheld, follow_links, own_file_reason, withheld_reason};
+use crate::privacy::{
+    Cause, Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links, may_upload_tracked, own_file_reason,
+    withheld_reason,
+};
 use crate::remote::{Entrance, Namespaces};
 use crate::state::{Pairing, Snapshot, Update};
 use anyhow::{Result, anyhow};
@@ -62,6 +67,9 @@ pub struct Scan {
     pub conflicts: Vec<RelPath>,
     pub links: Links,
     pub git_dirs: BTreeSet<RelPath>,
+    work_trees: BTreeMap<RelPath, WorkTree>,
+    /// The directories that need their own marker, for the machines that cannot see the one that they obey here.
+    marked: BTreeSet<RelPath>,
     /// Directories that were moved or deleted while the scan listed them.
     pub raced: BTreeSet<RelPath>,
     /// Changes of the base that need no action.
@@ -80,6 +88,8 @@ struct Dir {
     rules: Rules,
     /// The remembered versions of `rules`.
     layers: Vec<Layer>,
+    /// The top of its share, if git's rules apply because of a marker outside that.
+    marked_share: Option<RelPath>,
     /// Whether its rules are unreadable. Only ignore files are then synced, so that any machine can fix them.
     is_paused: bool,
     is_read_only: bool,
@@ -154,7 +164,8 @@ impl Scanner<'_> {
             local: fs::metadata(&self.disk.root).ok().map(|meta| (meta.dev(), Node::local(&meta).id)),
             remote,
             only: None,
-            rules: Rules::new(self.pairing.syntax),
+            rules: self.pairing.rules(),
+            marked_share: (namespaces.has_outer_git_marker && !namespaces.top.is_read_only).then(RelPath::default),
             layers: Vec::new(),
             is_paused: false,
             is_read_only: namespaces.top.is_read_only,
@@ -343,12 +354,18 @@ impl Scanner<'_> {
     }
 
     fn read_rules(&mut self, dir: &mut Dir, id: FileId) -> Vec<(RelPath, RuleFile)> {
-        let (link, obeyed_git, mut intact) = (dir.path.join(IGNORE_FILE.as_bytes()), dir.rules.obeys_git, Vec::new());
+        let link = dir.path.join(IGNORE_FILE.as_bytes());
+        let obeyed_git = dir.rules.obeys_git && !dir.path.is_root();
+        let mut intact = Vec::new();
+        if !dir.rules.obeys_git && !dir.is_read_only && self.has_left_marker(&dir.path, id) {
+            dir.rules.obeys_git = true;
+            self.found.marked.insert(dir.path.clone());
+        }
         if self.disk.join(&link).is_symlink() {
             self.found.links.insert(dir.path.clone(), follow_links(self.disk, &link));
         }
         for (path, file) in dir.rules.enter(self.disk, &dir.path) {
-            match file.and_then(|file| self.withheld.memory.check_intact(self.disk, &path, id, &file).map(|()| file)) {
+            match file.and_then(|file| self.withheld.memory.check_intact(&dir.path, id, &file).map(|()| file)) {
                 Ok(file) => intact.push((path, file)),
                 Err(error) => {
                     self.found.invalid_rules.extend(follow_links(self.disk, &path).pop());
@@ -358,7 +375,20 @@ impl Scanner<'_> {
             }
         }
         self.found.git_dirs.extend((dir.rules.obeys_git && !obeyed_git).then(|| dir.path.clone()));
+        if let Some(repository) = dir.rules.repository.as_ref().filter(|it| it.work_tree == dir.path) {
+            self.found.work_trees.insert(dir.path.clone(), WorkTree::new(self.disk, repository));
+        }
+        if intact.iter().any(|(_, file)| file.kind != RuleKind::Kfsignore) {
+            self.found.marked.extend(dir.marked_share.clone());
+        }
         intact
+    }
+
+    /// Whether the directory is a project that has moved away from a marker which still exists.
+    fn has_left_marker(&self, dir: &RelPath, id: FileId) -> bool {
+        self.withheld.memory.former_project(id, dir).is_some_and(|former| {
+            former.parent().ancestry().any(|above| self.disk.join(&above).join(GIT_MARKER).exists())
+        })
     }
 
     fn list_local(&mut self, dir: &Dir, entries: &mut Entries) -> io::Result<()> {
@@ -419,6 +449,10 @@ impl Scanner<'_> {
             only: None,
             rules: parent.rules.clone(),
             layers: parent.layers.clone(),
+            marked_share: match item.is_share() {
+                true => (parent.rules.obeys_git && !is_read_only).then(|| path.clone()),
+                false => parent.marked_share.clone(),
+            },
             is_paused: parent.is_paused,
             is_read_only,
             is_fresh: item.has_same_id(Side::Remote) && self.freshness.is_fresh(&path),
@@ -430,15 +464,26 @@ impl Scanner<'_> {
         if is_dir || item.skip.is_some() || item.pause.is_some() || !matches_base || has_two_modes {
             self.found.items.insert(path, item);
         } else if let Some(mut base) = item.base
-            && base.content.sketch.samples().is_empty()
-            && base.nodes.local.size > 0
+            && self.complete_content(&path, &mut base)
         {
-            base.content.sketch = Sketch::read(&self.disk.join(&path));
-            self.found
-                .corrections
-                .extend((!base.content.sketch.samples().is_empty()).then_some(Update::Set(path, base)));
+            self.found.corrections.push(Update::Set(path, base));
         }
         dir
+    }
+
+    /// Adds what an earlier version or a crash has left out of an unchanged file's base. Returns whether it has.
+    fn complete_content(&self, path: &RelPath, base: &mut Base) -> bool {
+        let content = &mut base.content;
+        let mut is_new = false;
+        if content.sketch.samples().is_empty() && base.nodes.local.size > 0 {
+            content.sketch = Sketch::read(&self.disk.join(path));
+            is_new = !content.sketch.samples().is_empty();
+        }
+        if content.index_digest.is_none() && path.may_be_git_index() {
+            content.index_digest = Index::digest_of(path, &self.disk.join(path), base.nodes.local);
+            is_new |= content.index_digest.is_some();
+        }
+        is_new
     }
 
     /// Whether a changed directory may be one end of a rename that does not depend on its content.
@@ -488,7 +533,12 @@ impl Scanner<'_> {
             if changed.is_some_and(|now| !now.is_recent() && is_open_for_writing(&self.disk.join(path))) {
                 item.now.local = changed.map(Node::unverified);
             }
-            match error.map_or_else(|| self.is_edited(path, &item), Err) {
+            if let Some(repository) =
+                parent.rules.repository.as_ref().filter(|_| changed.is_some() && item.base.is_none())
+            {
+                item.is_staged = !path.is_in_dot_git() && repository.has_staged(self.disk, path);
+            }
+            match error.map_or_else(|| Ok(!self.accept_refresh(path, &mut item) && self.is_edited(path, &item)?), Err) {
                 Ok(true) if self.found.invalid_rules.contains(path) => item.skip = Some(Skip::Unreadable),
                 Ok(is_edited) => item.is_edited = is_edited,
                 Err(error) => {
@@ -507,12 +557,12 @@ impl Scanner<'_> {
                 || parent.rules.obeys_git && path.may_have_rules()
                 || self.found.links.values().flatten().any(|target| target.is_within(path))
         };
-        let is_private_backup = || {
+        let is_local_only = || {
             let is_new = !is_dir && item.base.is_none() && item.now.remote.is_none();
-            is_new && parent.rules.excludes_original_of(path)
+            is_new && (parent.rules.excludes_original_of(path) || git::is_index_lock(self.disk, path))
         };
         // The unknown rules of a paused directory may include a synced path again.
-        if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_private_backup() {
+        if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_local_only() {
             Some(Skip::Ignored)
         } else if !self.pairing.choices.only.includes(path, is_dir) && !has_rules() {
             Some(Skip::Unselected)
@@ -529,7 +579,16 @@ impl Scanner<'_> {
             if is_unknown && !is_recorded {
                 self.withheld.set_cause(path, Cause::LostRecords);
             }
-            ((is_unknown || is_recorded) && !is_reserved(path.name())).then_some(Skip::Withheld)
+            let is_unstaged = item.now.local.is_some_and(|local| {
+                parent.rules.git_matches(path, local.is_dir())
+                    && !item.now.remote.is_some_and(|remote| remote.looks_like(local))
+                    && !self.withheld.is_released(path)
+                    && !may_upload_tracked(&parent.rules, self.disk, self.base, path, local)
+            });
+            if is_unstaged && !is_recorded {
+                self.withheld.set_cause(path, Cause::Tracked);
+            }
+            ((is_unknown || is_recorded || is_unstaged) && !is_reserved(path.name())).then_some(Skip::Withheld)
         }
     }
 
@@ -543,6 +602,20 @@ impl Scanner<'_> {
             now.mode = modes::scanned(now.mode, local_mode(&self.disk.join(path), now.mode)?, local);
         }
         Ok(())
+    }
+
+    /// Whether it is a git index in which only cached data is new. Its new time is no change either.
+    fn accept_refresh(&self, path: &RelPath, item: &mut Item) -> bool {
+        let Some((base, now)) = item.base.as_mut().zip(item.now.local) else { return false };
+        let is_refreshed = base.content.index_digest.is_some()
+            && base.nodes.local.stamp != Stamp::Outdated
+            && (now != base.nodes.local || now.is_recent())
+            && git::is_beside_head(self.disk, path)
+            && Index::digest_of(path, &self.disk.join(path), now) == base.content.index_digest;
+        if is_refreshed {
+            base.nodes.local.mtime = now.mtime;
+        }
+        is_refreshed
     }
 
     fn is_edited(&self, path: &RelPath, item: &Item) -> io::Result<bool> {

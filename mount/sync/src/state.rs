@@ -407,11 +407,22 @@ fn bounds(dir: &RelPath, separator: u8) -> [Vec<u8>; 2] {
 }
 
 fn encode(base: &Base) -> Result<Vec<u8>> {
-    Ok([rmp_serde::to_vec(base)?, base.content.sketch.encode()].concat())
+    let mut row = [rmp_serde::to_vec(base)?, base.content.sketch.encode()].concat();
+    if let Some(digest) = base.content.index_digest {
+        row.extend(digest.into_iter().chain([0]));
+    }
+    Ok(row)
 }
 
 fn decode(mut row: &[u8]) -> Result<Box<Base>> {
     let mut base: Box<Base> = proto::msgpack::take(&mut row).context(DAMAGED)?;
+    // A sketch has an even length, so the byte after a digest tells the two apart.
+    if row.len() % 2 == 1
+        && let Some((sketch, digest)) = row[..row.len() - 1].split_last_chunk()
+    {
+        base.content.index_digest = Some(Hash::new(*digest));
+        row = sketch;
+    }
     base.content.sketch = Sketch::decode(row);
     Ok(base)
 }

@@ -57,7 +57,11 @@ pub struct Report {
     pub questions: Vec<Question>,
     pub pending: List,
     pub conflicts: List,
+    /// What to do about the conflicts in git repositories.
+    pub(super) conflict_advice: Option<String>,
     pub errors: List,
+    /// The quota or the server's disk has no room for a file.
+    pub is_out_of_space: bool,
     pub skipped: List,
     pub held_deletions: u64,
     /// The parts of the held deletions that `--hold` can name.
@@ -397,6 +401,7 @@ impl Report {
             lines.extend(list.items.iter().map(line));
         }
         lines.extend(self.speed.iter().flat_map(|speed| speed.lines(self.bwlimit)));
+        lines.extend(self.conflict_advice.clone());
         lines.join("\n  ")
     }
 }

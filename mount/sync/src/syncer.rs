@@ -9,12 +9,12 @@ pub mod start;
 use crate::apply::ledger::{Ledger, RolledBack};
 use crate::apply::transfers::Transfers;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
-use crate::local::Disk;
+use crate::local::{Disk, conflict};
 use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
 use crate::remote::Namespaces;
-use crate::safety::{Deletions, Dependencies, Differences, Filling, held_message};
+use crate::safety::{Deletions, Dependencies, Differences, Filling, Repositories, held_message};
 use crate::scan::moves::unfinished::{self, Unfinished};
 use crate::scan::relocated;
 use crate::scan::survey::{Findings, Survey};
@@ -38,6 +38,9 @@ const MAX_ROUNDS: usize = 1000;
 /// Further additions to the selection appear only in the status.
 const MAX_NOTICES: usize = 20;
 const READ_ONLY: &str = "the share is read-only; ask its owner for write access, or discard the change with --revert";
+const GIT_CONFLICT: &str = "two machines have changed one git repository; in it, run `git reset` and commit what \
+    `git status` shows, merge and delete each ref that `git for-each-ref | grep kfs-conflict` lists, and then delete the \
+    other conflict copies";
 
 pub struct Syncer<'a> {
     args: &'a Options,
@@ -235,6 +238,7 @@ impl<'a> Syncer<'a> {
         self.ledger.correct(&corrections)?;
         // A pending rename or an unreadable root can hide deletions from the merge.
         self.merge.take_if(|_| plan.deferred.is_empty() && !self.retries.paths().any(RelPath::is_root));
+        self.protect_repositories(&items, &mut plan.actions).await;
         self.guard_deletions(&scope, &items, &mut plan).await?;
         let state = &mut self.ledger.state;
         state.change_meta(|meta| meta.merge = self.merge)?;
@@ -347,7 +351,7 @@ impl<'a> Syncer<'a> {
         }
         self.deletions.begin_round(&mut scope);
         self.retries.begin_round(&mut scope, !self.args.once);
-        self.survey.begin_round(&mut scope, feed);
+        self.survey.begin_round(&mut scope, feed, &self.disk);
         self.monitor.update(|report| report.pending = List::of(scope.paths()));
         scope
     }
@@ -357,6 +361,7 @@ impl<'a> Syncer<'a> {
         self.disk.check_root()?;
         if scope.is_everything() {
             self.check_remote_root().await?;
+            self.follow_git_marker().await?;
         }
         self.reloader.refresh(&self.args.config_files, &self.args.own_files, &mut self.disk, scope.is_everything());
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
@@ -394,6 +399,19 @@ impl<'a> Syncer<'a> {
         Ok(())
     }
 
+    /// Obeys git's marker above the remote directory. The pairing remembers it for the time without a connection.
+    async fn follow_git_marker(&mut self) -> Result<()> {
+        let is_below_git_marker = self.remote.find_git_marker().await?;
+        if is_below_git_marker != self.pairing.is_below_git_marker
+            && let Some(mut stored) = Pairing::load(&self.disk.root)?.filter(|_| !self.args.dry_run)
+        {
+            stored.is_below_git_marker = is_below_git_marker;
+            stored.save(&self.disk.root)?;
+        }
+        self.pairing.is_below_git_marker = is_below_git_marker;
+        Ok(())
+    }
+
     /// Stores the new path of the remote directory, if it has kept its name. The next syncer continues there.
     async fn follow_renamed_parent(&self) -> Result<bool> {
         let old = &self.pairing.remote;
@@ -406,6 +424,24 @@ impl<'a> Syncer<'a> {
         self.monitor.reporter.notice(format!("{} has moved to {}", shown(old), shown(&stored.remote)));
         self.monitor.update(|report| report.remote = shown(&stored.remote));
         Ok(true)
+    }
+
+    async fn protect_repositories(&mut self, items: &Items, actions: &mut Vec<Action>) {
+        let repositories = Repositories { items, disk: &self.disk, remote: &self.remote };
+        let mut changed = repositories.keep_needed(actions);
+        let mut failed = repositories.update_stale(actions).await;
+        for action in actions.iter() {
+            match repositories.add_refs(action, actions).await {
+                Ok(added) => changed.extend(added),
+                Err(error) => failed.push((action.path.parent(), error)),
+            }
+        }
+        // The retry has to see the changes of both sides again.
+        for (repository, error) in failed {
+            actions.retain(|action| !action.path.is_within(&repository));
+            self.retries.fail(&repository, &error, Duration::ZERO);
+        }
+        changed.into_iter().for_each(|path| self.monitor.events.rescan(path));
     }
 
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
@@ -425,12 +461,20 @@ impl<'a> Syncer<'a> {
         let (held, warning) = (self.deletions.guard.held_files(), self.survey.warning().map(str::to_owned));
         let background = self.transfers.paths();
         let phase = if background.is_empty() { Phase::Synced } else { Phase::Syncing };
+        let has_git_conflict = self.survey.conflicts.iter().any(conflict::is_in_repository);
+        let is_settled = self.is_settled();
         let news = self.monitor.update(|report| {
+            // Until sync settles, another machine's deletion of the copies may be on its way.
+            let advice =
+                (has_git_conflict && (is_settled || report.conflict_advice.is_some())).then(|| GIT_CONFLICT.to_owned());
             let news = [
                 (held > 0 && report.held_deletions == 0 && (!self.args.once || self.args.dry_run))
                     .then(|| held_message(held)),
                 warning.clone().filter(|_| report.warning.is_none()),
+                advice.clone().filter(|_| report.conflict_advice.is_none()),
             ];
+            report.conflict_advice = advice;
+            report.is_out_of_space = self.retries.is_out_of_space();
             (report.state, report.files) = (phase, self.survey.selected_files(&self.ledger.state));
             (report.held_deletions, report.warning) = (held, warning);
             report.holds = List::of_holds(self.deletions.holds());

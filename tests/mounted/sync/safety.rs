@@ -31,6 +31,26 @@ fn git_starts_no_hold_and_works_after_a_conflict() {
 }
 
 #[test]
+fn a_project_that_is_copied_into_a_share_keeps_its_ignored_files_local() {
+    let [owner, member] = ["marker-owner", "marker-member"].map(|name| User::add(shared(), name));
+    owner.sh("mkdir -p a/{app,letters}; echo env >a/app/.gitignore");
+    for words in [
+        "sync a --once --init /s --gitignore",
+        "mkdir /team",
+        "share /team marker-member --rw",
+        "cp -r /s/app /s/letters /team",
+    ] {
+        owner.output(words);
+    }
+    member.sh("mkdir -p b/app; echo private >b/app/env");
+    member.output("sync b --once --init /Shared/marker-owner/team");
+    assert_eq!(
+        owner.output("find /team/app /team/letters -type f"),
+        "/team/app/.gitignore\n/team/app/.kfsignore-git\n"
+    );
+}
+
+#[test]
 fn ignored_files_stay_local_when_another_machine_moves_their_directory() {
     let user = User::add(shared(), "sync-moved");
     user.sh("mkdir -p {a,b}/site; echo /site/key >a/.kfsignore; touch a/site/page b/site/key");

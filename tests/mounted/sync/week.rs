@@ -63,7 +63,7 @@ fn a_working_week_asks_only_justified_questions() {
     week.run(DESKTOP, "git -C app checkout -q plain");
     week.wait_for_question(DESKTOP, "rule_ended");
     week.step(DESKTOP, "git -C app checkout -q main");
-    week.run(LAPTOP, "git -C app fsck --no-dangling");
+    week.run(LAPTOP, "git -C app fsck --no-dangling; test -z \"$(git -C app status --porcelain)\"");
     assert_eq!(week.user.output("find /s -name *.log") + &week.user.output("find /s -name .env"), "");
 }
 
@@ -92,6 +92,20 @@ fn a_question_is_in_the_status_the_doctor_and_one_notification() {
 
     user.sh("echo '*.own' >a/.kfsignore; mv a/other a/other.own");
     eventually("the question", || kfs("status a").run().unwrap().text().contains("there: kfs rm -r /s/other\n"));
+}
+
+#[test]
+fn an_exhausted_quota_sends_one_notification() {
+    let user = User::add(shared(), "sync-stuck");
+    shared().server_command(&["user", "quota", "sync-stuck", "--bytes", "900K"]).finish().unwrap();
+    user.sh(r#"mkdir a; printf '#!/bin/sh\necho "$1" >>notified\n' >notify; chmod +x notify"#);
+    user.pair(&["a"]);
+    user.sh("head -c 2M /dev/urandom >a/large");
+    let _syncer = user.start("sync a --notify ./notify");
+    eventually("the notification", || user.sh("cat notified || true").starts_with("kfs sync cannot upload from"));
+    user.sh("rm a/large");
+    eventually("the recovery", || user.status("a")["is_out_of_space"] == false);
+    assert_eq!(user.sh("cat notified").lines().count(), 1);
 }
 
 impl Week {
@@ -136,7 +150,10 @@ impl Week {
         for machine in self.running.keys() {
             let tree = self.user.tree(machine);
             for path in &server {
-                assert!(tree.get(*path).is_some_and(|file| expected.get(*path) == Some(file)), "{path:?} on {machine}");
+                // Each machine keeps its own cached data in git's index.
+                let is_same =
+                    |file| path.ends_with("index") && path.starts_with("app/.git") || expected.get(*path) == Some(file);
+                assert!(tree.get(*path).is_some_and(is_same), "{path:?} on {machine}");
             }
             let is_local = |path: &Path| path.starts_with("manual") || path.ends_with(".gitignore");
             for (path, _) in

@@ -22,8 +22,18 @@ impl Tree {
     }
 
     /// Creates a directory that belongs to the namespace's owner.
-    pub async fn create_dir(&self, path: &OsStr, (dir, name): (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
-        let (kind, uid, gid) = (FileKind::Dir, Owner::Namespace, Owner::Namespace);
+    pub async fn create_dir(&self, path: &OsStr, place: (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
+        self.create_empty(path, place, FileKind::Dir, mode).await
+    }
+
+    pub(crate) async fn create_empty(
+        &self,
+        path: &OsStr,
+        (dir, name): (Ino, Name),
+        kind: FileKind,
+        mode: u32,
+    ) -> Result<Attr, RemoteError> {
+        let (uid, gid) = (Owner::Namespace, Owner::Namespace);
         let new = NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
         self.entry(path, Op::Upload(Upload::Create { dir, name, new })).await
     }

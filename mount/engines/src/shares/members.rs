@@ -3,6 +3,7 @@
 use super::pins::Pin;
 use super::{places, relocate};
 use crate::history::snapshots;
+use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, is_connection_failure, names};
@@ -57,6 +58,16 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
             }
         },
     };
+    let is_marked = git_marker::carry(home, path, path).await.with_context(|| {
+        format!(
+            "cannot create {GIT_MARKER} in {}, so {} has no access yet; run this command again",
+            shown(path),
+            key.name
+        )
+    })?;
+    if is_marked {
+        reporter.notice(git_marker::notice(path));
+    }
     pin.save()?;
     session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
     let removed = match original {

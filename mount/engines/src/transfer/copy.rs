@@ -7,6 +7,7 @@ use super::run::{Run, Source};
 use super::target::{Sources, is_inside};
 use super::upload::{Inherit, Overwrite, Target, Uploader};
 use super::{Action, Options, Uploaders, published};
+use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::place::unfollowed_warning;
 use crate::remote::{
     Entry, Remote, RemoteError, Tree, Visited, means_directory, names, no_directory, path_of, pipeline, umask, walk,
@@ -81,6 +82,7 @@ impl<'a> Copier<'a> {
     /// Copies `tops` into `parent`, and adds the directories to `dirs`.
     async fn copy(&self, parent: &Entry, tops: Vec<Item>, dirs: &mut TargetDirs) -> Result<()> {
         let (run, mut items) = (&self.run, BTreeMap::<Vec<Name>, Item>::new());
+        let origins = Vec::from_iter(tops.iter().map(|top| (top.source.entry.path.clone(), top.target.clone())));
         let visit = |item: Item| async move {
             anyhow::Ok(run.failures.check(self.visit(item).await)?.unwrap_or(Visited::leaf(None)))
         };
@@ -110,10 +112,29 @@ impl<'a> Copier<'a> {
             let created = run.each(level, async |item| self.create_dir(item, dirs).await).await?;
             dirs.extend(created.into_iter().flatten());
         }
+        for (from, target) in origins {
+            run.failures.check(self.carry_git_marker(&from, &target, &items, dirs).await)?;
+        }
         let bytes = files.iter().map(|item| item.source.entry.attr.allocated).sum();
         let bar = run.reporter.progress(Work::Transfer { files: files.len(), bytes });
         let copy = async |item: &Item| item.source.unless_vanished(self.copy_file(item, dirs, &bar).await).await;
         run.each(files, copy).await.map(drop)
+    }
+
+    /// Makes `kfs sync --gitignore` follow a project into a share. The next run of a mirror would delete the marker.
+    async fn carry_git_marker(&self, from: &OsStr, target: &[Name], items: &[Item], dirs: &TargetDirs) -> Result<()> {
+        if self.run.options.delete || !dirs.get(target).is_some_and(|(_, ino, _)| ino.namespace().is_share()) {
+            return Ok(());
+        }
+        let inside = || items.iter().filter_map(|item| item.target.strip_prefix(target));
+        let is_named = |name: &Name, text: &str| name.as_bytes() == text.as_bytes();
+        let is_project = inside().flatten().any(|name| is_named(name, ".git") || is_named(name, ".gitignore"));
+        let has_marker = inside().any(|path| matches!(path, [name] if is_named(name, GIT_MARKER)));
+        let to = path_of(target);
+        if is_project && !has_marker && git_marker::carry(self.home, from, &to).await? {
+            self.run.reporter.notice(git_marker::notice(&to));
+        }
+        Ok(())
     }
 
     /// Returns the innermost existing directory that receives the copies, and an item for each source.

@@ -4,8 +4,9 @@ use super::transfers::fetch::{Fetched, Fetching, LocalFile};
 use super::transfers::send::Sending;
 use super::transfers::{Order, Subject, extent_ids, has_several_blocks};
 use super::{Executor, Outcome, node};
+use crate::local::git::{self, Index};
 use crate::local::{disk, hash_blocks, modes, rules, stat};
-use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, hash};
+use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::state::Update;
 use anyhow::Result;
 use kfs_engines::transfer::upload::{Inherit, Overwrite, Target};
@@ -42,7 +43,7 @@ impl Executor<'_> {
         }
         self.await_close(item).await?;
         let (scanned, compared) = (node(item, Side::Remote), item.now.local.filter(|_| compares));
-        let Fetched { remote, content, copy } = if scanned.kind == FileKind::Symlink {
+        let Fetched { remote, mut content, copy } = if scanned.kind == FileKind::Symlink {
             self.fetch_link(path, scanned, compared).await?
         } else {
             let subject = Subject::Download { mode: scanned.mode, replaces: item.now.local, compares };
@@ -52,22 +53,36 @@ impl Executor<'_> {
         if remote.stamp != scanned.stamp {
             self.await_close(item).await?;
         }
+        let local_digest = compared.and_then(|local| Index::digest_of(path, &self.disk.join(path), local));
+        let keep = |nodes, content| Ok(Outcome::Done(Update::Set(path.clone(), Box::new(Base { nodes, content }))));
         let Some(staged) = copy else {
             // With this base, the next round copies the remote time.
             let local = node(item, Side::Local);
             let nodes = Sides { local, remote: Node { mtime: local.mtime, ..remote } };
-            return Ok(Outcome::Done(Update::Set(path.clone(), Box::new(Base { nodes, content }))));
+            return keep(nodes, Content { index_digest: local_digest, ..content });
         };
         let new = stat(&staged.0)?;
+        content.index_digest = Index::digest_of(path, &staged.0, new);
+        if let Some(local) = compared.filter(|_| content.index_digest.is_some() && git::is_beside_head(self.disk, path))
+        {
+            if content.index_digest == local_digest {
+                return keep(Sides { local, remote }, content);
+            }
+            // A mount or an earlier release has only refreshed the index. The next round uploads the local one.
+            if item.base.as_ref().is_some_and(|base| base.content.index_digest == content.index_digest) {
+                return keep(Sides { local: Node { stamp: Stamp::Outdated, ..local }, remote }, content);
+            }
+        }
+        let is_conflict = compares && !self.remote.is_stale(path, item, self.disk).await?;
         if remote.kind == FileKind::File {
-            if compares && path.is_ignore_file() {
+            if is_conflict && path.is_ignore_file() {
                 rules::merge(&self.disk.locate(path)?, &staged.0)?;
             }
             fs::set_permissions(&staged.0, fs::Permissions::from_mode(item.merged_mode(Side::Remote, remote)))?;
         }
         // With this base, the next round uploads a local change of the mode.
         let local = Node { mode: remote.mode, ..new }.unverified();
-        Ok(Outcome::Staged(staged, Box::new(Base { nodes: Sides { local, remote }, content })))
+        Ok(Outcome::Staged { staged, base: Box::new(Base { nodes: Sides { local, remote }, content }), is_conflict })
     }
 
     fn order<'a>(&'a self, path: &'a RelPath, source: Side, subject: Subject) -> Order<'a> {

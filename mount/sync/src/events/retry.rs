@@ -6,7 +6,7 @@ use kfs_engines::remote::session::SessionError;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::download::Overwritten;
 use proto::message::Refusal;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,8 @@ pub struct Retries {
     retried: BTreeMap<RelPath, Failure>,
     /// The failures whose next attempt runs in the background.
     suspended: BTreeMap<RelPath, Failure>,
+    /// The background transfers that began before space was last freed.
+    overtaken: BTreeSet<RelPath>,
     logged: usize,
 }
 
@@ -41,7 +43,14 @@ struct Failure {
 
 impl Retries {
     pub fn new(reporter: Arc<dyn Reporter>) -> Retries {
-        Retries { reporter, failures: BTreeMap::new(), retried: BTreeMap::new(), suspended: BTreeMap::new(), logged: 0 }
+        Retries {
+            reporter,
+            failures: BTreeMap::new(),
+            retried: BTreeMap::new(),
+            suspended: BTreeMap::new(),
+            overtaken: BTreeSet::new(),
+            logged: 0,
+        }
     }
 
     /// Adds the paths that are due to a new round's scope.
@@ -118,6 +127,21 @@ impl Retries {
     /// The paths that a remote deletion may make room for.
     pub fn lacking_space(&self) -> impl Iterator<Item = &RelPath> {
         self.failures.iter().filter(|(_, failure)| failure.lacks_space).map(|(path, _)| path)
+    }
+
+    /// Whether a path lacks space, even if its next attempt is running.
+    pub fn is_out_of_space(&self) -> bool {
+        self.failures.values().chain(self.suspended.values()).any(|failure| failure.lacks_space)
+    }
+
+    /// Ends a round, while these transfers are `running`. Returns the paths that may fit now. A large file may have
+    /// been refused before the space was freed, although only a later round learns that.
+    pub fn may_fit(&mut self, has_freed_space: bool, running: Vec<RelPath>) -> Vec<RelPath> {
+        let paths =
+            self.lacking_space().filter(|path| has_freed_space || self.overtaken.contains(path)).cloned().collect();
+        let unfinished = running.into_iter().filter(|path| !self.failures.contains_key(path));
+        self.overtaken = unfinished.filter(|path| has_freed_space || self.overtaken.contains(path)).collect();
+        paths
     }
 
     pub fn reported(&self) -> impl Iterator<Item = (&RelPath, &str)> {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 const MARK: &str = " (conflict ";
 /// Git fails on a ref whose name has a space. A valid name also keeps the ref's commits from being pruned.
-const GIT_MARK: &str = ".kfs-conflict-";
+pub const GIT_MARK: &str = ".kfs-conflict-";
 const MAX_EXTENSION_BYTES: usize = 16;
 
 /// The paths to try for a copy of `path` in the folder `root`. `origin` says where that version was made.
@@ -27,6 +27,11 @@ pub fn host_name() -> String {
 pub fn is_conflict_copy(path: &RelPath) -> bool {
     let shape = String::from_utf8_lossy(path.name()).replace(|letter: char| letter.is_ascii_digit(), "0");
     shape.contains(GIT_MARK) || shape.split_once(MARK).is_some_and(|(_, label)| label.contains(" 0000-00-00 000000"))
+}
+
+/// Whether it is a conflict copy inside a git repository.
+pub fn is_in_repository(copy: &RelPath) -> bool {
+    String::from_utf8_lossy(copy.name()).contains(GIT_MARK)
 }
 
 fn conflict_name(name: &[u8], label: &str, is_git: bool) -> Vec<u8> {

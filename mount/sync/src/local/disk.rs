@@ -45,6 +45,7 @@ pub struct Disk {
     pub own_files: Exclusions,
     /// A dry run with `--gitignore` creates no marker.
     pub assumes_git_marker: bool,
+    pub is_dry_run: bool,
     /// The device and inode of the lock file; `None` in a dry run before pairing.
     identity: Option<(u64, u64)>,
     staged: Cell<u64>,
@@ -70,6 +71,7 @@ impl Disk {
             trash: Trash::new(&root.join(STATE_DIR)),
             own_files: Exclusions::default(),
             assumes_git_marker: false,
+            is_dry_run: false,
             identity: identity(root),
             staged: Cell::new(0),
             displaced: RefCell::default(),
@@ -134,6 +136,17 @@ impl Disk {
         modes::adapt(&staged.0, &self.locate(path)?, local)?;
         self.move_aside(path)?;
         self.put_in_place(staged, path, None)
+    }
+
+    /// Creates a small file, unless its name is taken.
+    pub fn create(&self, path: &RelPath, content: &[u8]) -> Result<()> {
+        let staged = self.stage();
+        fs::write(&staged.0, content)?;
+        self.flush(&BTreeSet::from([staged.0.clone()]))?;
+        match rename_new(&staged.0, &self.locate(path)?) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            renamed => Ok(renamed?),
+        }
     }
 
     pub fn mkdir(&self, path: &RelPath, mode: u32) -> Result<Node> {

@@ -1,5 +1,11 @@
 //! Reads the traces that git leaves in a work tree.
 
+mod index;
+mod repository;
+
+pub use index::{Index, MAX_INDEX_BYTES};
+pub use repository::{Repository, inside};
+
 use super::disk::{self, Disk};
 use crate::model::{BUILD_EXTENSIONS, GIT_IGNORE_FILE, IGNORE_FILE, RelPath, has_extension, is_build_name};
 use std::path::{Path, PathBuf};
@@ -38,6 +44,21 @@ fn has_checked_out_rules(path: &Path) -> bool {
 /// Whether git is at work, or has written its index since a missing file was last seen.
 pub fn may_have_removed(repository: &Path, seen: SystemTime) -> bool {
     repository.join("index.lock").exists() || mtime(&repository.join("index")) >= Some(seen)
+}
+
+/// Whether the entry is in the directory of a repository or of a further work tree, as an index and its lock are.
+pub fn is_beside_head(disk: &Disk, path: &RelPath) -> bool {
+    disk.join(&path.parent()).join("HEAD").exists()
+}
+
+/// Whether it is the lock that even `git status` takes. On another machine, it would only block git.
+pub fn is_index_lock(disk: &Disk, path: &RelPath) -> bool {
+    path.name() == b"index.lock" && is_beside_head(disk, path)
+}
+
+/// Whether git is about to replace this index with what it has read earlier.
+pub fn is_rewriting(disk: &Disk, path: &RelPath) -> bool {
+    path.may_be_git_index() && disk::is_open_for_writing(&disk.join(path).with_extension("lock"))
 }
 
 fn mtime(path: &Path) -> Option<SystemTime> {

@@ -80,6 +80,9 @@ pub struct Content {
     /// Stored after the encoded base, where earlier versions do not look. A scan adds a missing one.
     #[serde(skip)]
     pub sketch: Sketch,
+    /// What a git index has staged; `blocks` may then describe only the remote file. It is stored like the sketch.
+    #[serde(skip)]
+    pub index_digest: Option<Hash>,
 }
 
 /// Both sides when they last had the same content.
@@ -121,6 +124,8 @@ pub struct Item {
     pub now: Sides<Option<Node>>,
     /// The local content differs from the base's hashes.
     pub is_edited: bool,
+    /// Git has staged or checked out this new local file, so it is no private copy.
+    pub is_staged: bool,
     pub skip: Option<Skip>,
     /// The side that sync must not change.
     pub frozen: Option<Side>,

@@ -9,12 +9,12 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+pub use kfs_engines::remote::git_marker::GIT_MARKER;
 pub use kfs_engines::transfer::own_files::STATE_DIR;
 
 pub const IGNORE_FILE: &str = ".kfsignore";
 pub const GIT_IGNORE_FILE: &str = ".gitignore";
-/// Makes sync obey [`GIT_IGNORE_FILE`] in and below its directory. It is synced, so every machine follows.
-pub const GIT_MARKER: &str = ".kfsignore-git";
+pub const DOT_GIT: &str = ".git";
 pub const RULE_FILES: [&str; 3] = [IGNORE_FILE, GIT_IGNORE_FILE, GIT_MARKER];
 /// Entries of [`STATE_DIR`].
 pub const LOCK_FILE: &str = "lock";
@@ -104,6 +104,15 @@ impl RelPath {
 
     pub fn is_ignore_file(&self) -> bool {
         self.name() == IGNORE_FILE.as_bytes()
+    }
+
+    /// Whether it is a `.git`, or inside one.
+    pub fn is_in_dot_git(&self) -> bool {
+        self.0.split(|byte| *byte == b'/').any(|name| name == DOT_GIT.as_bytes())
+    }
+
+    pub fn may_be_git_index(&self) -> bool {
+        self.name() == b"index"
     }
 }
 

@@ -3,7 +3,7 @@
 //! The round that waits holds the state database, so these *sightings* have their own file until a scan stores them.
 
 use crate::events::{lock, repeat_during};
-use crate::local::{Disk, Rules, Syntax, Walk, side_file, stat};
+use crate::local::{Disk, Syntax, Walk, side_file, stat};
 use crate::model::{FileId, RelPath, STATE_DIR, checksum, is_reserved};
 use crate::state::Pairing;
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,7 @@ impl Lookout {
 
     fn walk(&self) {
         let (disk, started, mut notes) = (Disk::new(&self.root), Instant::now(), lock(&self.notes));
-        let mut walk = Walk::new(&disk, [(RelPath::default(), Rules::new(self.pairing.syntax))]);
+        let mut walk = Walk::new(&disk, [(RelPath::default(), self.pairing.rules())]);
         while let Some((dir, mut rules, entries)) = walk.next() {
             let Ok(node) = stat(&disk.join(&dir)) else { continue };
             // The scan reports invalid rules.

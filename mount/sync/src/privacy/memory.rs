@@ -3,8 +3,9 @@
 //! An edit in place changes an ignore file's remembered text too, so it uncovers nothing here. Any other change makes
 //! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
 
-use super::{Sighting, follow_links};
-use crate::local::{Disk, Patterns, RuleFile, Rules, Syntax, git, is_open_for_writing, stat};
+use super::tracked::is_synced;
+use super::{Sighting, follow_links, may_upload_tracked};
+use crate::local::{Disk, Patterns, RuleFile, RuleKind, Rules, Syntax, git, is_open_for_writing, stat};
 use crate::model::{Busy, FileId, Items, Node, RelPath, Side, Stamp, host, is_reserved};
 use crate::state::{Snapshot, State};
 use anyhow::{Result, ensure};
@@ -76,6 +77,9 @@ struct Version {
     /// Earlier releases can read the rows without it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_git: bool,
+    /// Implies `is_git`, which keeps the fields of a row in their places.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_exclude: bool,
 }
 
 /// A directory's path and rules at one time.
@@ -97,12 +101,12 @@ impl Memory {
         Ok(memory)
     }
 
-    /// Fails if the ignore file at `path` has new text that is incomplete, or that came without a new modification time.
-    pub fn check_intact(&self, disk: &Disk, path: &RelPath, dir: FileId, file: &RuleFile) -> Result<()> {
-        let views = self.views.get(if path.parent().is_root() { &FileId::NONE } else { &dir });
-        let old = views.and_then(|views| self.own_version(views, file.is_git)).map(|id| &self.versions[&id]);
+    /// Fails if an ignore file of `dir` has new text that is incomplete, or that came without a new modification time.
+    pub fn check_intact(&self, dir: &RelPath, id: FileId, file: &RuleFile) -> Result<()> {
+        let views = self.views.get(if dir.is_root() { &FileId::NONE } else { &id });
+        let old = views.and_then(|views| self.own_version(views, file.kind)).map(|id| &self.versions[&id]);
         if old.is_none_or(|old| old.text != file.text) {
-            let real = disk.join(path).canonicalize()?;
+            let real = file.path.canonicalize()?;
             ensure!(!is_open_for_writing(&real), Busy::Open);
             ensure!(file.node.matches(stat(&real)?), Busy::Changed);
             ensure!(
@@ -121,6 +125,13 @@ impl Memory {
         views.iter().any(|view| self.rules_of(view).is_ok_and(|it| it.excludes(&view.path.join(path.name()), *is_dir)))
     }
 
+    /// The former path of a moved directory that had git rules of its own there.
+    pub fn former_project(&self, id: FileId, path: &RelPath) -> Option<RelPath> {
+        let has_rules =
+            |view: &View| view.layers.iter().any(|it| it.dir == view.path && self.versions[&it.version].is_git);
+        self.views.get(&id)?.iter().find(|view| view.path != *path && has_rules(view)).map(|view| view.path.clone())
+    }
+
     /// Returns the entries that have lost their rule without consent. Adds the directory's ignore files to `layers`.
     pub fn visit(
         &mut self,
@@ -135,7 +146,7 @@ impl Memory {
         let inherited = replaced.and_then(|id| self.views.get(&id)).into_iter().flatten();
         former.extend(inherited.filter(|view| view.path == *visit.path).cloned());
         for (name, file) in &visit.own_files {
-            let version = self.version_of(visit, name, file, self.own_version(&former, file.is_git))?;
+            let version = self.version_of(visit, name, file, self.own_version(&former, file.kind))?;
             layers.push(Layer { dir: visit.path.clone(), version });
         }
         let (current, mut uncovered) = (View { path: visit.path.clone(), layers: layers.clone() }, Vec::new());
@@ -143,7 +154,7 @@ impl Memory {
         if !former.is_empty() {
             let entries = BTreeMap::from_iter(scanned.chain(visit.list()?));
             for view in &former {
-                uncovered.extend(self.excluded_by(view, &entries)?);
+                uncovered.extend(self.excluded_by(view, visit, &entries)?);
             }
             uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
                 Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
@@ -200,7 +211,7 @@ impl Memory {
         file: &RuleFile,
         earlier: Option<VersionId>,
     ) -> Result<VersionId> {
-        let (local, mtime) = (visit.disk.join(name), file.node.mtime);
+        let (local, mtime) = (&file.path, file.node.mtime);
         let synced =
             visit.base.get(&follow_links(visit.disk, name).pop().unwrap_or(name.clone()))?.map(|base| base.nodes);
         let (link, synced_mtime) = (local.read_link().ok().map(OsString::from), synced.map(|nodes| nodes.local.mtime));
@@ -234,7 +245,8 @@ impl Memory {
             mtime,
             synced_mtime,
             is_own,
-            is_git: file.is_git,
+            is_git: file.kind != RuleKind::Kfsignore,
+            is_exclude: file.kind == RuleKind::Exclude,
         };
         if self.versions.get(&id) != Some(&version) {
             self.versions.insert(id, version);
@@ -244,30 +256,44 @@ impl Memory {
         Ok(id)
     }
 
-    /// The version of the directory's own `.gitignore` or `.kfsignore` in the first of its views that has one.
-    fn own_version(&self, views: &[View], is_git: bool) -> Option<VersionId> {
+    /// The version of the directory's own ignore file of this kind in the first of its views that has one.
+    fn own_version(&self, views: &[View], kind: RuleKind) -> Option<VersionId> {
         let own = views.iter().flat_map(|view| view.layers.iter().filter(|layer| layer.dir == view.path));
-        own.map(|layer| layer.version).find(|id| self.versions[id].is_git == is_git)
+        own.map(|layer| layer.version).find(|id| self.versions[id].kind() == kind)
     }
 
     fn rules_of(&mut self, view: &View) -> Result<Rules> {
         let mut rules = Rules::new(self.syntax);
-        for layer in &view.layers {
-            if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
-                let Version { text, is_git, .. } = &self.versions[&layer.version];
-                slot.insert(Patterns::new(layer.dir.clone(), text, *is_git, self.syntax)?);
+        for dir in Vec::from_iter(view.path.ancestry().chain([RelPath::default()])).iter().rev() {
+            rules.descend(dir);
+            for layer in view.layers.iter().filter(|layer| layer.dir == *dir) {
+                if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
+                    let version = &self.versions[&layer.version];
+                    slot.insert(Patterns::new(dir.clone(), &version.text, version.kind(), self.syntax)?);
+                }
+                rules.push(Rc::clone(&self.parsed[layer]));
             }
-            rules.files.push(Rc::clone(&self.parsed[layer]));
         }
         Ok(rules)
     }
 
     /// The entries that a former view excludes. Subdirectories that were never scanned under that view inherit it.
-    fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>) -> Result<Vec<RelPath>> {
+    fn excluded_by(&mut self, view: &View, visit: &Visit, entries: &BTreeMap<RelPath, Node>) -> Result<Vec<RelPath>> {
         let (rules, mut excluded) = (self.rules_of(view)?, Vec::new());
         for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
             let old_path = view.path.join(path.name());
-            if rules.excludes(&old_path, node.is_dir()) || !node.is_dir() && rules.excludes_original_of(&old_path) {
+            let is_dir = node.is_dir();
+            let is_matched = rules.excludes(&old_path, is_dir) || !is_dir && rules.excludes_original_of(&old_path);
+            // A view has only the patterns, which do not apply to tracked files.
+            let is_tracked = || {
+                let is_git = rules.git_matches(&old_path, is_dir) || rules.verdict(&old_path, is_dir).is_none();
+                let was_synced = || rules.git_matches(&old_path, is_dir) && is_synced(visit.base, path);
+                was_synced()
+                    || is_git
+                        && visit.rules.tracks(path)
+                        && may_upload_tracked(visit.rules, visit.disk, visit.base, path, *node)
+            };
+            if is_matched && !is_tracked() {
                 excluded.push(path.clone());
             } else if node.is_dir() {
                 let views = self.views.entry(node.id).or_default();
@@ -279,6 +305,16 @@ impl Memory {
             }
         }
         Ok(excluded)
+    }
+}
+
+impl Version {
+    fn kind(&self) -> RuleKind {
+        match (self.is_git, self.is_exclude) {
+            (_, true) => RuleKind::Exclude,
+            (true, _) => RuleKind::Gitignore,
+            _ => RuleKind::Kfsignore,
+        }
     }
 }
 

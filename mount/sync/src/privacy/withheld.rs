@@ -28,6 +28,7 @@ pub enum Cause {
     Copy,
     Secret,
     LostRecords,
+    Tracked,
 }
 
 /// The withheld entries: for each file name, the directories in which it is withheld.
@@ -90,6 +91,10 @@ impl Withheld {
     /// Whether the entry has been one of kfs's own files, or is a copy of one, and the user has not released it.
     pub fn was_secret(&self, path: &RelPath, item: &Item, disk: &Disk) -> bool {
         self.secrets.contains(path, item, disk) && !path.is_within_any(&self.released)
+    }
+
+    pub fn is_released(&self, path: &RelPath) -> bool {
+        path.is_within_any(&self.released)
     }
 
     pub fn cause(&self, path: &RelPath) -> Cause {
@@ -160,6 +165,7 @@ impl Withheld {
             let tops = by_name.get(&None).filter(|_| !is_new(&dir.parent()));
             let mut origins = by_name.get(&Some(RelPath::new(dir.name()))).into_iter().chain(tops).flatten();
             if is_new(&dir)
+                && !item.is_staged
                 && !path.is_within_any(&self.released)
                 && origins.any(|id| self.memory.covers(&Sighting { path: path.clone(), is_dir, parent: Some(*id) }))
             {
@@ -176,7 +182,8 @@ impl Withheld {
             let is_new = !item.is_unchanged(Side::Local)
                 && item.now.remote.is_none_or(|node| node.size == 0)
                 && !moved.contains(path);
-            (is_new && !path.is_ignore_file() && !path.is_within_any(&self.released)).then_some((path, local.size))
+            (is_new && !item.is_staged && !path.is_ignore_file() && !path.is_within_any(&self.released))
+                .then_some((path, local.size))
         });
         uploads.collect()
     }
@@ -305,6 +312,9 @@ impl Cause {
             Cause::Unshared => ("unshared", "it comes from a private directory that had replaced this share"),
             Cause::Copy => ("private_copy", "it looks like a copy of a file that is ignored or withheld"),
             Cause::Secret => ("secret", "kfs has used it, or a copy of it, as its own key, password or state"),
+            Cause::Tracked => {
+                ("rule_ended", "it was ignored until git began to track its path, and this content is not staged")
+            }
             Cause::LostRecords => {
                 ("lost_records", "only this machine has it, and sync has lost its records of private files")
             }

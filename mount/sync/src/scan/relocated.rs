@@ -2,14 +2,11 @@
 
 use crate::local::Disk;
 use crate::model::{Item, Items, Node, RelPath, Side, Stamp, hash};
-use crate::remote::{Namespace, Namespaces};
+use crate::remote::Namespaces;
 use crate::state::Update;
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::ProgressBar;
 use kfs_engines::remote::LISTINGS_IN_FLIGHT;
-use kfs_engines::transfer::download::Download;
-use kfs_engines::transfer::flow::{Flow, Rate};
 
 /// Points the base of each unchanged file at its copy. Returns the updates for the state.
 pub async fn adopt(items: &mut Items, disk: &Disk, remote: &Namespaces) -> Result<Vec<Update>> {
@@ -36,7 +33,7 @@ async fn check(
 ) -> Result<Option<Update>> {
     let namespace = remote.of(copy.ino());
     let is_confirmed = match item.now.local.filter(|_| item.is_unchanged(Side::Local)) {
-        Some(local) => equals_local(path, local, copy, disk, namespace).await.unwrap_or(false),
+        Some(local) => namespace.equals_local(path, local, copy, disk).await.unwrap_or(false),
         None => false,
     };
     let Some(base) = &mut item.base else { return Ok(None) };
@@ -48,15 +45,4 @@ async fn check(
     base.nodes.remote = Node { id: copy.id, stamp, ..base.nodes.remote };
     base.content.extents.clear();
     Ok(Some(Update::Set(path.clone(), base.clone())))
-}
-
-/// Usually needs no download.
-async fn equals_local(path: &RelPath, local: Node, copy: Node, disk: &Disk, namespace: &Namespace) -> Result<bool> {
-    let (file, flow) = (disk.open(path, local)?, Flow::new(Rate::default()));
-    let (allowance, progress) = (&flow.admit(copy.size).await, &ProgressBar::hidden());
-    let download =
-        Download { tree: &namespace.tree, path: path.as_path().as_os_str(), ino: copy.ino(), allowance, progress };
-    let attr = download.compare(&file, &namespace.client, |_| ()).await?;
-    disk.ensure_idle(path, local)?;
-    Ok(attr.is_some_and(|attr| Node::remote(&attr).stamp == copy.stamp))
 }

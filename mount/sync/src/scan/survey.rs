@@ -4,15 +4,16 @@ use super::joins::{self, Joins};
 use super::moves::unfinished::{self, Unfinished};
 use super::moves::unsent::UnsentMoves;
 use super::moves::{Coverage, Finder, Move};
-use super::{Scan, Scanner};
+use super::{Scan, Scanner, markers};
 use crate::events::{Events, FeedEvents, Freshness, LocalWatcher, Retries};
 use crate::local::{Disk, stat};
 use crate::model::host::{Fault, has_fault};
 use crate::model::{
-    Decision, Item, Items, Pause, Reason, RelPath, Remedy, Scope, Selection, Side, Skip, is_reserved, with_path,
+    Decision, Direction, GIT_MARKER, Item, Items, Pause, Reason, RelPath, Remedy, Scope, Selection, Side, Skip,
+    is_reserved, with_path,
 };
 use crate::plan::Plan;
-use crate::privacy::{Lookout, Sources, Withheld, pauses};
+use crate::privacy::{Lookout, Sources, Withheld, WorkTrees, pauses};
 use crate::remote::Namespaces;
 use crate::state::{Checkpoints, Merge, Note, Pairing, Snapshot, State, Update};
 use anyhow::Result;
@@ -57,6 +58,7 @@ pub struct Survey {
     reporter: Arc<dyn Reporter>,
     watcher: Option<LocalWatcher>,
     sources: Sources,
+    work_trees: WorkTrees,
     withheld: Withheld,
     joins: Joins,
     pub conflicts: BTreeSet<RelPath>,
@@ -80,6 +82,7 @@ impl Survey {
             reporter: Arc::clone(reporter),
             watcher,
             sources: Sources::default(),
+            work_trees: WorkTrees::default(),
             withheld: Withheld::load(state, Arc::clone(lookout))?,
             joins: Joins::default(),
             conflicts: BTreeSet::new(),
@@ -112,8 +115,9 @@ impl Survey {
         self.joins.answer(tree.clone(), decision);
     }
 
-    pub fn begin_round(&mut self, scope: &mut Scope, feed: FeedEvents) {
+    pub fn begin_round(&mut self, scope: &mut Scope, feed: FeedEvents, disk: &Disk) {
         self.unfinished.begin_round(scope);
+        self.work_trees.begin_round(scope, disk);
         self.sources.begin_round(scope);
         self.freshness.begin_round(scope, feed);
     }
@@ -149,7 +153,16 @@ impl Survey {
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
-            let mut unscanned = BTreeSet::new();
+            let mut unscanned =
+                BTreeSet::from_iter(self.work_trees.scanned(scope, std::mem::take(&mut scan.work_trees)));
+            if !disk.is_dry_run && pairing.choices.direction == Direction::TwoWay {
+                for dir in markers::create(&mut scan, disk) {
+                    let marker = dir.join(GIT_MARKER.as_bytes());
+                    self.reporter
+                        .notice(format!("created {marker}, so that every machine obeys git's ignore rules there"));
+                    unscanned.insert(dir);
+                }
+            }
             for found in &moves {
                 let ends = [found.source(&scan), found.target(&scan)];
                 prunes &= !ends.contains(&Coverage::Pruned);
@@ -228,6 +241,7 @@ impl Survey {
         pairing: &Pairing,
         state: &mut State,
     ) -> Result<()> {
+        self.work_trees.postpone_uploads(&mut plan.actions, |path| self.sources.obeys_git(path));
         self.sources.postpone_transfers(&mut plan.actions);
         self.withheld.add_unselected(plan, items, &pairing.choices.only);
         self.withheld.record(scope, items, state)

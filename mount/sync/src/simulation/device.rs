@@ -25,6 +25,7 @@ use tokio::task::JoinHandle;
 pub struct Device {
     pub user: User,
     pub root: PathBuf,
+    pub remote_dir: &'static str,
     pub link: Link,
     /// The flags of the next start.
     pub new_choice: Option<Choice>,
@@ -53,7 +54,16 @@ impl Device {
         mkdir(&root).unwrap();
         let link = Link::new(Arc::clone(&cluster.log), Arc::clone(gate), setup.latency_ms);
         let (new_choice, kernel) = (Some(setup.choice.clone()), Rc::clone(kernel));
-        Device { user: setup.user, root, link, new_choice, key_file: None, kernel, process: None }
+        Device {
+            user: setup.user,
+            root,
+            remote_dir: setup.user.remote_dir(),
+            link,
+            new_choice,
+            key_file: None,
+            kernel,
+            process: None,
+        }
     }
 
     /// Does nothing while a sync runs. Fails if one has ended that should keep running.
@@ -70,7 +80,7 @@ impl Device {
         }
         let (root, kernel, node) = (self.root.clone(), Rc::clone(&self.kernel), Node::new());
         let stored = Pairing::load(&root)?;
-        let init = stored.is_none().then(|| self.user.remote_dir().into());
+        let init = stored.is_none().then(|| self.remote_dir.into());
         let key_file = self.key_file.clone();
         let options = Options {
             init,
@@ -97,6 +107,15 @@ impl Device {
         }));
         self.process = Some(Process { node, monitor, terminate, task, once });
         Ok(())
+    }
+
+    /// `kfs sync --once`, to its end.
+    pub async fn run_once(&mut self, cluster: &Cluster) -> Result<()> {
+        self.start(cluster, true).await?;
+        let process = self.process.take().expect("sync runs");
+        let result = process.task.await?;
+        process.node.kill();
+        result
     }
 
     pub async fn kill(&mut self) -> Result<()> {
@@ -213,6 +232,10 @@ impl Status {
     /// Whether more than questions about private files and moves keeps the folder from being up to date.
     pub fn is_stuck(&self) -> bool {
         self.has_hold() || !self.paths("errors").is_empty() || !self.0["problem"].is_null()
+    }
+
+    pub fn conflict_advice(&self) -> Option<&str> {
+        self.0["conflict_advice"].as_str()
     }
 
     pub fn has_hold(&self) -> bool {

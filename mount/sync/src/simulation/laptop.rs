@@ -45,8 +45,13 @@ impl Laptop {
         Device::new(self.device.root.with_file_name("other"), &setup, &self.cluster, &Gate::default(), &self.kernel)
     }
 
+    /// Makes the other methods act on `other`, which becomes the machine that they have used.
+    pub fn switch(&mut self, other: &mut Device) {
+        std::mem::swap(&mut self.device, other);
+    }
+
     /// A write in place keeps the simulated modification time, so an edit needs `sed -i` or `mv`.
-    pub fn sh(&self, script: &str) {
+    pub fn sh(&self, script: &str) -> String {
         let (root, before) = (&self.device.root, files::read(&self.device.root));
         let output = Command::new("bash").arg("-ec").arg(format!("{PRELUDE}; {script}")).current_dir(root).output();
         assert!(output.as_ref().unwrap().status.success(), "{script}: {output:?}");
@@ -54,6 +59,7 @@ impl Laptop {
             self.kernel.touch(&root.join(path.as_path()));
         }
         self.kernel.notice_changes(root);
+        String::from_utf8_lossy(&output.unwrap().stdout).into_owned()
     }
 
     /// Runs sync until it is idle, and stops it.

@@ -43,6 +43,9 @@ pub struct Pairing {
     pub bwlimit: Rate,
     #[serde(default)]
     pub syntax: Syntax,
+    /// Whether a remote directory above the folder's had git's marker at the last full scan.
+    #[serde(default)]
+    pub(crate) is_below_git_marker: bool,
 }
 
 impl Pairing {
@@ -103,9 +106,16 @@ impl Pairing {
         }
     }
 
+    /// The rules above the folder's root.
+    pub(crate) fn rules(&self) -> Rules {
+        let mut rules = Rules::new(self.syntax);
+        rules.obeys_git = self.is_below_git_marker;
+        rules
+    }
+
     /// Whether the folder's scans reach this path: it is selected, not ignored, and on the folder's filesystem.
     pub fn reaches(&self, disk: &Disk, target: &RelPath, is_dir: bool) -> bool {
-        let mut rules = Rules::new(self.syntax);
+        let mut rules = self.rules();
         let device = |path: &RelPath| fs::metadata(disk.join(path)).ok().map(|meta| meta.dev());
         Vec::from_iter(target.ancestry()).iter().rev().all(|path| {
             // Invalid rules only pause the directory.

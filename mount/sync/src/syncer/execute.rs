@@ -4,12 +4,13 @@ use super::Syncer;
 use crate::apply::Executor;
 use crate::apply::journal::Journal;
 use crate::apply::transfers::InBackground;
-use crate::model::{Busy, Items, RelPath, Scope, Side};
+use crate::model::{Busy, Items, Node, RelPath, Scope, Side, Sides};
 use crate::plan::{Action, Plan, Step};
 use crate::state::Update;
 use crate::status::{List, Phase};
 use anyhow::Result;
 use kfs_engines::report::Work;
+use kfs_engines::transfer::is_large;
 use std::cell::RefCell;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -72,9 +73,10 @@ impl Syncer<'_> {
                     self.dependencies.done(&action.path);
                     self.differences.done(action);
                     self.growing.done(action, &items[&action.path]);
-                    let is_smaller = items[&action.path].both().is_some_and(|now| now.local.size < now.remote.size);
+                    // Until it ends, an upload needs space for both versions.
+                    let frees = |now: Sides<Node>| now.local.size < now.remote.size || is_large(now.remote.size);
                     has_freed_space |= action.step == Step::Delete(Side::Remote)
-                        || action.step == Step::Copy(Side::Remote) && is_smaller;
+                        || action.step == Step::Copy(Side::Remote) && items[&action.path].both().is_some_and(frees);
                     // The path may need a second step, and a new local directory needs a watch.
                     let add = if action.step == Step::Mkdir(Side::Local) || is_linked {
                         Scope::add_tree
@@ -96,9 +98,7 @@ impl Syncer<'_> {
             executor.base = ledger.state.snapshot()?;
             next += batch.len();
         }
-        if has_freed_space {
-            retries.lacking_space().for_each(|path| monitor.events.rescan(path.clone()));
-        }
+        retries.may_fit(has_freed_space, transfers.paths()).into_iter().for_each(|path| monitor.events.rescan(path));
         let has_renamed = !renamed.is_empty();
         for path in deferred {
             match has_renamed {

@@ -70,6 +70,7 @@ pub async fn prepare<'a>(
     }
     // A new folder's path is resolved only now.
     let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
+    disk.is_dry_run = args.dry_run;
     disk.assumes_git_marker = args.gitignore && args.dry_run;
     if args.gitignore && !args.dry_run && !dir.join(GIT_MARKER).exists() {
         File::create_new(dir.join(GIT_MARKER))

@@ -142,7 +142,7 @@ impl Fetching {
         // Any change but an append may be the middle of a save.
         ensure!(remote.stamp == self.remote.stamp || remote.size > self.remote.size, Busy::Changed);
         let content = if has_several_blocks(remote.size) {
-            Content { blocks: hash_blocks(path, stat(path)?)?, extents: Vec::new(), sketch: Sketch::read(path) }
+            Content { blocks: hash_blocks(path, stat(path)?)?, sketch: Sketch::read(path), ..Content::default() }
         } else {
             let mut block = vec![0; remote.size as usize];
             match file.read_exact_at(&mut block, 0) {
@@ -150,7 +150,7 @@ impl Fetching {
                 read => read?,
             }
             let blocks = Vec::from_iter((!block.is_empty()).then(|| hash(&block)));
-            Content { blocks, extents: Vec::new(), sketch: Sketch::of(&block) }
+            Content { blocks, sketch: Sketch::of(&block), ..Content::default() }
         };
         let signature = is_eligible(remote.size).then(|| Signature::of_file(file)).transpose()?;
         Ok((Fetched { remote, content, copy: None }, signature))

@@ -5,6 +5,7 @@ mod reader;
 use super::queue::{Context, Transfer};
 use super::signatures;
 use crate::local::disk;
+use crate::local::git::Index;
 use crate::model::{Busy, Content, Node, RelPath, Sketch};
 use anyhow::{Result, ensure};
 use kfs_engines::transfer::ResumeKey;
@@ -57,7 +58,8 @@ impl Transfer for Sending {
         let source = Some(LocalSource { file: &file, originals: &self.originals });
         let uploaded = uploader.send(&self.target, self.key, source, next, context.allowance, context.progress).await?;
         let (local, blocks) = reader.finish()?;
-        let content = Content { blocks, extents: uploaded.extents().to_vec(), sketch };
+        let index_digest = Index::digest_of(&self.path, &context.disk.join(&self.path), local);
+        let content = Content { blocks, extents: uploaded.extents().to_vec(), sketch, index_digest };
         if self.key.is_some() {
             // The round flushes the file too, and should not have to wait.
             file.sync_data()?;

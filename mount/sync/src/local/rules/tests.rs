@@ -6,7 +6,7 @@ use std::fs;
 use std::process::Command;
 
 fn rules(dir: &str, text: &str, syntax: Syntax) -> Rules {
-    Rules { files: vec![Patterns::new(dir.into(), text, false, syntax).unwrap()], ..Rules::new(syntax) }
+    Rules { files: vec![Patterns::new(dir.into(), text, RuleKind::Kfsignore, syntax).unwrap()], ..Rules::new(syntax) }
 }
 
 #[test]
@@ -66,6 +66,47 @@ fn rules_match_as_in_git() {
         paths.find(|path| excludes(path) != ignored.contains(path)).map(|path| (text, ignored.contains(&path), path))
     }));
     assert!(differences.is_empty(), "{differences:?}");
+}
+
+/// Each seed makes a repository with a nested one, a submodule and a further work tree, and tracks some ignored files.
+#[test]
+fn synced_files_are_those_that_git_tracks_or_does_not_ignore() {
+    const SCRIPT: &str = r#"git() { command git -c user.name=a -c user.email=a@example.org -c core.excludesFile= \
+            -c protocol.file.allow=always "$@"; }
+        patterns=(a b lib lib/ /a '*.o' '!x.o' '!a' 'lib/*' '!lib/b' '**/d/a' d/ '!d/' sub nested '*' '!*/')
+        files=({,lib/,d/,lib/d/,d/d/}{a,b,x.o,y.o})
+        rules() { for n in 1 2 3; do echo "${patterns[RANDOM % ${#patterns[@]}]}"; done >"$1"; }
+        fill() { mkdir -p "$1"/{lib,d}/d; for file in "${files[@]}"; do : >"$1/$file"; done; rules "$1/.gitignore"; rules "$1/lib/.gitignore"; }
+        track() { git -C "$1" add -f "${files[RANDOM % 20]}" "${files[RANDOM % 20]}"; }
+        create() { git init -q --template= "$1"; fill "$1"; track "$1"; git -C "$1" commit -qm one; }
+        exclude() { mkdir -p "$1/info"; rules "$1/info/exclude"; }
+        create origin; create folder/app; create folder/app/nested; cd folder; touch .kfsignore-git
+        git -C app submodule -q add -f ../../origin d/sub; git -C app worktree add -q --detach ../review
+        for tree in app/d/sub review; do fill $tree; track $tree; done
+        exclude app/.git; exclude app/.git/modules/d/sub; exclude app/nested/.git
+        for tree in app app/d/sub review app/nested; do (
+            [ $tree != app/nested ] || ! git -C app check-ignore -q nested || exit 0
+            cd $tree; { git ls-files; printf '%s\n' "${files[@]}" | git check-ignore --stdin -nv | grep -P '^(::|.*:!)' | cut -f2; } |
+                grep -vx d/sub | sed "s|^|$tree/|"
+        ) done"#;
+    for seed in 0_u32..std::env::var("KFS_TEST_GIT_SEEDS").map_or(12, |seeds| seeds.parse().unwrap()) {
+        let dir = tempfile::tempdir().unwrap();
+        let script = format!("RANDOM={seed}; {SCRIPT}");
+        let output = Command::new("bash").args(["-ec", &script]).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "seed {seed}: {output:?}");
+        let expected = BTreeSet::from_iter(str::from_utf8(&output.stdout).unwrap().lines().map(RelPath::from));
+        let disk = Disk::new(&dir.path().join("folder").canonicalize().unwrap());
+        let mut walk = crate::local::Walk::new(&disk, [(RelPath::default(), Rules::new(Syntax::Git))]);
+        let mut synced = BTreeSet::new();
+        while let Some((dir, mut rules, entries)) = walk.next() {
+            assert!(rules.enter(&disk, &dir).iter().all(|(_, file)| file.is_ok()));
+            for listed in entries.iter().filter(|it| !it.path.is_in_dot_git() && !rules.excludes(&it.path, it.is_dir)) {
+                walk.enter(listed, rules.clone());
+                synced.extend((!listed.is_dir && !listed.path.may_have_rules()).then(|| listed.path.clone()));
+            }
+        }
+        assert_eq!(Vec::from_iter(synced.symmetric_difference(&expected)), [] as [&RelPath; 0], "seed {seed}");
+    }
 }
 
 #[test]

@@ -1,0 +1,47 @@
+//! Carries `kfs sync --gitignore` into a share, whose members cannot see the marker above it.
+
+use super::place::{ALIAS, SHARED};
+use super::{RemoteError, Tree, join, names, path_of};
+use futures_util::future::try_join_all;
+use kfs_sys::text::shown;
+use proto::NamespaceId;
+use proto::message::FileKind;
+use std::ffi::OsStr;
+
+/// Makes sync obey git's ignore rules in and below its directory. It is synced, so every machine follows.
+pub const GIT_MARKER: &str = ".kfsignore-git";
+
+/// The namespace of the nearest marker in a directory above `path`. `tree` is the one that holds `path`.
+pub async fn find_above(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Option<NamespaceId>, RemoteError> {
+    let names = names(path)?;
+    let (_, entrance) = tree.entrance();
+    // The list of shares is no part of a synced home.
+    let is_listed = entrance == 3 && [SHARED, ALIAS].iter().any(|name| name.as_bytes() == names[0].as_bytes());
+    let mut lookups = Vec::new();
+    for depth in if is_listed { entrance } else { 0 }..names.len() {
+        let tree = if depth < entrance { home } else { tree };
+        let marker = join(&path_of(&names[..depth]), GIT_MARKER.as_ref());
+        lookups.push(async move { tree.find(&marker).await });
+    }
+    Ok(try_join_all(lookups).await?.into_iter().flatten().last().map(|marker| marker.ino.namespace()))
+}
+
+/// Gives `to`, a directory in a share, the marker that is above its origin `from`, unless the members already see one.
+/// Returns whether it has.
+pub(crate) async fn carry(home: &Tree, from: &OsStr, to: &OsStr) -> Result<bool, RemoteError> {
+    if find_above(home, &home.enter(from).await?, from).await?.is_none() {
+        return Ok(false);
+    }
+    let tree = home.enter(to).await?;
+    let marker = join(to, GIT_MARKER.as_ref());
+    if find_above(home, &tree, &marker).await? == Some(tree.root.namespace()) {
+        return Ok(false);
+    }
+    tree.create_empty(&marker, tree.parent(&marker).await?, FileKind::File, 0o644).await?;
+    Ok(true)
+}
+
+/// Tells the user that [`carry`] has created a file.
+pub(crate) fn notice(dir: &OsStr) -> String {
+    format!("created {GIT_MARKER} in {}, so the members' sync obeys git's ignore rules too", shown(dir))
+}

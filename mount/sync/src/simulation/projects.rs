@@ -1,0 +1,156 @@
+//! Git's ignore rules on several machines, and folders that return after a pause or run at their quota.
+
+use super::device::Device;
+use super::laptop::Laptop;
+use super::link::Gate;
+use super::script::{Answer, Choice, Command, DeviceSetup, User};
+use super::trace::sleep_ms;
+
+const PROJECT: &str = "mkdir app; echo env >app/.gitignore; echo secret >app/env";
+
+#[test]
+fn the_marker_follows_a_project_into_a_share() {
+    for (top, moves) in [(".", "mv app team/"), ("work", "mv app ../team/")] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("cd {top}; touch .kfsignore-git; {PROJECT}"));
+            laptop.sync().await;
+            assert_eq!(laptop.server().await.matches(".kfsignore-git").count(), 1);
+            laptop.sh(&format!("cd {top}; {moves}"));
+            assert_eq!(laptop.sync().await.questions(), [] as [&str; 0]);
+            let mut other = laptop.other_device(User::Bob);
+            laptop.switch(&mut other);
+            laptop.sh("mkdir app; echo secret >app/env");
+            assert_eq!(laptop.sync().await.named(), []);
+            assert!(!laptop.server().await.contains("secret"), "{moves}");
+        });
+    }
+}
+
+#[test]
+fn a_new_share_gets_the_marker_before_its_owner_syncs_again() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch .kfsignore-git");
+        laptop.sync().await;
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.run(&Command::Share("club".into()), &files).await.unwrap();
+        assert!(laptop.remote.read().await.unwrap().alice.contains_key(&"club/.kfsignore-git".into()));
+    });
+}
+
+#[test]
+fn a_project_that_is_paired_alone_obeys_the_marker_above_it() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("touch .kfsignore-git; cd work; {PROJECT}"));
+        laptop.sync().await;
+        laptop.device = laptop.other_device(User::Alice);
+        laptop.device.remote_dir = "/Documents/work/app";
+        laptop.sh("echo secret >env; echo code >main");
+        assert_eq!(laptop.sync().await.named(), []);
+        let server = laptop.server().await;
+        assert!(server.contains("main=code") && !server.contains("secret"), "{server}");
+    });
+}
+
+#[test]
+fn tracked_files_arrive_and_excluded_ones_stay() {
+    for keeps_running in [false, true] {
+        Laptop::test(async |laptop| {
+            laptop.sh(
+                "touch .kfsignore-git; git init -q --template= ../origin; cd ../origin; mkdir lib; echo code >lib/code
+                git add .; git commit -qm one; cd -; git init -q --template= app; cd app; mkdir lib .git/info
+                printf 'lib/\n*.o\n' >.gitignore; echo notes >.git/info/exclude; echo secret | tee notes lib/built
+                git -c protocol.file.allow=always submodule -q add -f ../../origin lib/sub; echo blob >later.o",
+            );
+            let mut other = laptop.other_device(User::Alice);
+            for script in ["", "mkdir app; echo secret >app/notes", "git -C app add -f later.o", ""] {
+                laptop.sh(&format!("{script}\n"));
+                let status = if keeps_running { laptop.settle().await.unwrap() } else { laptop.sync().await };
+                assert_eq!(status.named(), [], "{script}: {status}");
+                laptop.switch(&mut other);
+            }
+            laptop.switch(&mut other);
+            assert_eq!(laptop.sh("cat app/lib/sub/lib/code app/later.o"), "code\nblob\n");
+            assert!(!laptop.server().await.contains("secret"));
+        });
+    }
+}
+
+#[test]
+fn another_machines_index_does_not_uncover_a_private_file() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("touch .kfsignore-git; {PROJECT}; cd app; git init -q --template=; git add ."));
+        let mut other = laptop.other_device(User::Alice);
+        laptop.sync().await;
+        laptop.switch(&mut other);
+        laptop.sync().await;
+        laptop.sh("cd app; echo example >env; git add -f env");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.switch(&mut other);
+        assert_eq!(laptop.sync().await.questions(), ["rule_ended: app/env"]);
+        assert!(!laptop.server().await.contains("secret"));
+        assert_eq!(laptop.answer(Answer::AllowUploads).await.named(), []);
+        assert!(laptop.server().await.contains("secret"));
+    });
+}
+
+#[test]
+fn a_new_repository_withholds_the_untracked_files_that_the_outer_one_ignored() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch .kfsignore-git; cd work; git init -q --template=; echo lib/ >.gitignore
+            mkdir -p inner/lib; echo code >inner/lib/code; echo secret >inner/lib/key");
+        laptop.settle().await.unwrap();
+        laptop.sh("cd work/inner; git init -q --template=; git add lib/code");
+        assert_eq!(laptop.sync().await.questions(), ["rule_ended: work/inner/lib/key"]);
+        let server = laptop.server().await;
+        assert!(server.contains("lib/code=") && !server.contains("secret"), "{server}");
+    });
+}
+
+#[test]
+fn a_stale_folder_is_updated_when_it_is_paired_again() {
+    Laptop::test(async |laptop| {
+        laptop.sh("seq 900000 >large; ln -s a link; git init -q --template= app; cd app; touch f; git add f; git commit -qm 1");
+        let mut other = laptop.other_device(User::Alice);
+        for _ in 0..2 {
+            laptop.sync().await;
+            laptop.switch(&mut other);
+        }
+        // History keeps the versions that have lasted.
+        sleep_ms(120_000).await;
+        laptop.sh("sed -i 's/^/new/' a team/f work/b large .kfsignore; ln -sf other link
+            cd app; echo new >f; git commit -qam 2; git gc -q");
+        laptop.sync().await;
+        laptop.switch(&mut other);
+        laptop.sh("rm -r .kfs; sed -i 's/^B/own/' work/b; git -C app status");
+        assert_eq!(laptop.sync().await.questions(), ["share_path: team"]);
+        let conflicts = laptop.answer(Answer::AllowUploads).await.paths("conflicts");
+        assert!(conflicts.len() == 1 && conflicts[0].parent() == "work".into(), "{conflicts:?}");
+        let script =
+            "cat a team/f large .kfsignore | cksum; readlink link; git -C app status --porcelain; git -C app log";
+        let updated = laptop.sh(script);
+        laptop.switch(&mut other);
+        assert_eq!(updated, laptop.sh(script));
+    });
+}
+
+#[test]
+fn a_single_run_uses_the_space_that_its_deletions_free() {
+    for latency_ms in [1, 15] {
+        Laptop::test(async |laptop| {
+            let setup = DeviceSetup { user: User::Alice, choice: Choice::Everything, latency_ms };
+            let root = laptop.device.root.with_file_name("far");
+            laptop.device = Device::new(root, &setup, &laptop.cluster, &Gate::default(), &laptop.kernel);
+            laptop.cluster.set_quota(User::Alice, Some(10 << 20)).await.unwrap();
+            for day in 0..2 {
+                laptop.sh(&format!("rm -f day*; for n in {{1..6}}; do head -c 1500K /dev/urandom >day{day}-$n; done"));
+                laptop
+                    .device
+                    .run_once(&laptop.cluster)
+                    .await
+                    .unwrap_or_else(|error| panic!("{latency_ms} ms: {error}"));
+            }
+            let files = laptop.remote.read().await.unwrap().alice;
+            assert_eq!(files.keys().filter(|path| path.name().starts_with(b"day1")).count(), 6);
+        });
+    }
+}
