@@ -7,6 +7,7 @@
 //! * A second signal exits at once. Unsent changes stay in the journal and are reported.
 
 mod budget;
+mod displaced;
 mod flush;
 mod losses;
 mod metrics;
@@ -138,8 +139,7 @@ impl Mounted {
             .map_err(undo)?;
         let budget = Arc::new(UnmountBudget::new(umount_timeout));
         let strays = exposed.map(|below| Strays::new(below, takeover.strays_dir));
-        let remote_root = Path::new("/").join(Source::parse(source).map(|source| source.path).unwrap_or_default());
-        let losses = LossFinder::start(volumes.clone(), identity.mountpoint(), remote_root, strays);
+        let losses = LossFinder::start(volumes.clone(), identity.mountpoint(), remote_root(source), strays);
         let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, losses, session_end };
         mounted.start_control_sockets(source, options, extra, joining);
         Ok(mounted)
@@ -161,6 +161,7 @@ impl Mounted {
             notify: self.notify.clone(),
             identity: self.identity.clone(),
             budget: self.budget.clone(),
+            root: remote_root(source),
             losses: self.losses.clone(),
             serving,
         });
@@ -426,11 +427,17 @@ fn conflicts(volumes: &Volumes) -> Option<Conflicts> {
     Some(kfs_client::conflicts::status(volumes.home(), &volumes.shares(), &crate::program::journal_dir()?))
 }
 
+fn remote_root(source: &OsStr) -> PathBuf {
+    Path::new("/").join(Source::parse(source).map(|source| source.path).unwrap_or_default())
+}
+
 /// Handles the requests on the control socket.
 struct Control {
     volumes: Arc<Volumes>,
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
+    /// The remote directory that is mounted.
+    root: PathBuf,
     budget: Arc<UnmountBudget>,
     losses: Arc<LossFinder>,
     /// This thread ends when the kernel releases the filesystem.
@@ -490,6 +497,11 @@ impl Controlled for Control {
     fn flush(&self, timeout: Duration) -> Flushing {
         let flushing = flush::run(self.volumes.clone(), self.losses.clone(), self.identity.clone(), timeout);
         Box::pin(async { flushing.await.map_err(|error| format!("{error:#}")) })
+    }
+
+    fn account_flush(&self, timeout: Duration) -> Flushing {
+        let checking = displaced::refuse(self.volumes.clone(), self.root.clone(), Instant::now() + timeout);
+        Box::pin(self.flush(timeout).and_then(|()| checking))
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

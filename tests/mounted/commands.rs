@@ -104,6 +104,7 @@ fn a_renamed_directory_is_not_confused_with_its_successor() {
 #[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
 fn the_fstab_account_uses_its_own_login() {
     shared().user_add("fstab-account").unwrap();
+    shared().user_add("fstab-member").unwrap();
     let mount = shared().mount_with("fstab-account", "allow_other,uid=54321,gid=54321").unwrap();
     let body = r#"
         install -m 644 "$KFS_CONFIG" "$1/config.toml"; chown 54321 "$1"
@@ -111,7 +112,9 @@ fn the_fstab_account_uses_its_own_login() {
         as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
         mkdir docs; cd docs; echo one >file
         says online as 54321 kfs status .
-        as 54321 kfs flush .
+        mkdir site; kfs share site fstab-member; as 54321 kfs flush .
+        rm -r site; mkdir site; fails 'kfs share --adopt /docs/site' as 54321 kfs flush .
+        rmdir site; as 54321 kfs flush .
         fails 'kfs login fstab-account@' as 54321 kfs versions file
         as 54321 kfs login --user fstab-account --password-file - <"$passwords/fstab-account.password"
         says current as 54321 kfs versions file

@@ -8,8 +8,8 @@ fn a_swap_is_found_after_the_share_has_moved() {
     let [owner, member, _] = ["swapper", "swapreader", "swapguest"].map(User::new);
     let body = r#"mkdir -p draft www/new; echo old | tee draft/{index,stale}; echo new >www/new/index
         kfs share draft swapreader --name site; mv draft www/site; kfs snapshot create moved
-        # The share lives on under another name, so this is no loss.
-        mkdir draft; kfs flush .; rmdir draft
+        mkdir draft; fails 'kfs share --primary /www/site' kfs flush .
+        kfs share --primary www/site; kfs flush .
         mv www/site www/old; mv www/new www/site; kfs snapshot create swapped; rm -r www/old
         fails 'kfs share --adopt /www/site' kfs flush .
         kfs shares --json | grep -F '"displaced_by":["/www/site"]'
@@ -22,6 +22,20 @@ fn a_swap_is_found_after_the_share_has_moved() {
         echo later >www/site/later; kfs flush ."#;
     owner.run(body, &[]);
     member.run("test \"$(ls Shared/swapper/site | xargs)\" = 'index later other'", &[]);
+}
+
+#[test]
+fn a_swap_is_found_while_the_old_folder_exists() {
+    let [owner, member] = ["deployer", "deployreader"].map(User::new);
+    let body = r#"mkdir site site.new; echo old >site/index; echo new >site.new/index; kfs share site deployreader
+        mv site other; kfs flush .; mv other site; mkdir other; kfs flush .
+        login kfs mv /site /site.old
+        fails 'now at /site.old.*--adopt /site`' login kfs mv /site.new /site
+        fails 'kfs share --adopt /site`' kfs flush .
+        fails 'kfs share --adopt /site`' kfs share site deployreader; grep old site.old/index
+        kfs share --adopt site; test ! -e site.old; kfs flush .; test ! -L site"#;
+    owner.run(body, &[]);
+    member.run("grep new Shared/deployer/site/index", &[]);
 }
 
 #[test]

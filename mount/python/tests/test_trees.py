@@ -121,7 +121,22 @@ def test_a_recursive_removal_empties_a_shared_folder_and_keeps_it_shared(fs, gue
     with pytest.warns(UserWarning, match="only the link"):
         fs.rm(folder)
     assert guest.cat(f"{shared}/new") == b"new"
+    with pytest.raises(OSError, match="kfs share --adopt"):
+        fs.mkdir(folder)
     run("kfs", "unshare", shared, "guest")
+
+
+def test_a_swap_of_a_shared_folder_fails_before_the_share_is_emptied(fs, guest, top):
+    site = f"{top}{top}"
+    fs.pipe({f"{site}/index": b"old", f"{site}.new/index": b"new"})
+    run("kfs", "share", site, "guest")
+    fs.mv(site, f"{site}.old")
+    with pytest.raises(OSError, match="kfs share --adopt"):
+        fs.mv(f"{site}.new", site)
+    run("kfs", "share", "--adopt", site)
+    assert not fs.exists(f"{site}.old")
+    assert guest.cat(f"/Shared/{USER}{top}/index") == b"new"
+    run("kfs", "unshare", site, "guest")
 
 
 def link(mounted, **targets):

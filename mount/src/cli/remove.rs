@@ -60,6 +60,10 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
     // An unset variable would otherwise mean the root.
     let has_empty = args.paths.iter().any(|path| path.is_empty());
     ensure!(!has_empty || filter.is_empty(), Usage("a path is empty; name a file or directory"));
+    ensure!(
+        !filter.exclude.iter().any(|pattern| pattern.is_empty()),
+        Usage("a pattern of --exclude is empty and would keep nothing; name what to keep, or omit the flag")
+    );
     with_paths(&args.access, &args.paths, Intent::Change, async |home| {
         let terminal = &Terminal::new(!args.recursive);
         let remover =

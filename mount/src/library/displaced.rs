@@ -1,8 +1,9 @@
 //! Remembers the directories that a handle has made, so that its end can report those in the place of a share.
+//! Python's handles have no such end, so each of their calls checks.
 
 use super::connection::Connection;
-use super::{Error, ErrorKind, Result};
-use kfs_engines::shares::places;
+use super::{Error, ErrorKind, Kfs, Result};
+use kfs_engines::shares::places::{self, Place};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -30,9 +31,24 @@ impl NewPaths {
         }
         // All changes are stored, so an outage now is no failure.
         let displaced = connection.run("/".as_ref(), async |home| places::displaced(home).await).unwrap_or_default();
-        match displaced.iter().find(|place| paths.iter().any(|path| place.overlaps(path))) {
-            Some(place) => Err(Error::new(ErrorKind::NotShared, place)),
-            None => Ok(()),
-        }
+        refuse(displaced.iter().find(|place| paths.iter().any(|path| place.overlaps(path))))
     }
+}
+
+impl Kfs {
+    /// Runs a `change` that can put a directory at `path`. Then fails if that has displaced a share.
+    pub(crate) fn checking_shares(&self, path: &Path, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let search = || self.connection.run(path.as_os_str(), async |home| places::vacated(home).await);
+        // The search runs during the change, so that the call takes no longer.
+        let mut vacated = std::thread::scope(|scope| {
+            let searching = std::thread::Builder::new().spawn_scoped(scope, search)?;
+            change().map(|()| searching.join().ok().and_then(Result::ok).unwrap_or_default())
+        })?;
+        vacated.retain(|place| place.overlaps(path));
+        refuse(self.connection.run(path.as_os_str(), async |home| places::taken(home, vacated).await)?.first())
+    }
+}
+
+fn refuse(displaced: Option<&Place>) -> Result<()> {
+    displaced.map_or(Ok(()), |place| Err(Error::new(ErrorKind::NotShared, place)))
 }

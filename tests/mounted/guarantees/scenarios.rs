@@ -46,7 +46,8 @@ fn sharing_never_ends_silently(cell: &Cell) {
     assert_eq!(cell.sh("kfs shares 2>&1 >/dev/null"), "");
 }
 
-/// In a home, the bad entry is a share that the user is locked out of. In a share, it is an unreadable source.
+/// In a home, the bad entry is a share that the user is locked out of. In a share, it is an unreadable source,
+/// or for an interface that uploads no trees, a locked share beside one that opens.
 fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
     cell.sh("mkdir -p src/{a,z}; echo a >src/a/file; echo z >src/z/file");
     if cell.place == Place::Share {
@@ -55,6 +56,13 @@ fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
         if adapter.transfers_trees() {
             adapter.store(cell, "src", "work/tree").failed_with("bad");
             assert_eq!(cell.sh("kfs cat /work/tree/{a,z}/file"), "a\nz\n");
+        } else {
+            cell.sh("member mkdir /bad; member share /bad $KFS_USER");
+            reset_password(&cell.owner).finish().unwrap();
+            cell.sh("member put -r --exclude bad src /good
+                member share /good $KFS_USER --fingerprint $(kfs shares --fingerprint)");
+            adapter.fetch(cell, &format!("Shared/{}", cell.member), "copy").failed_with("bad");
+            assert_eq!(cell.sh("cat copy/good/{a,z}/file"), "a\nz\n");
         }
         return;
     }

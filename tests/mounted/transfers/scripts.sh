@@ -347,6 +347,7 @@ test_filters() {
     k rm -r --exclude d.txt /src
     same "$(k find /src | xargs)" '/src /src/raw /src/raw/d.txt'
     exits 2 k rm -r --include '*' ''
+    exits 2 k rm -r --exclude '' /src
 
     fails 'only with --glob' k rm -f '/put/*.jpg'
     fails 'only with --glob' k mv '/put/*.jpg' /put/raw

@@ -39,18 +39,21 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
         Some(share) => (share, None),
         // Without this check, the share's name is still refused as taken.
         None => match places::displaced_at(home, path).await.unwrap_or_default() {
-            Some(share) if name.as_ref().is_none_or(|name| *name == share.name) => {
+            Some(place) if name.as_ref().is_none_or(|name| *name == place.share.name) => {
+                // The user may still need the files of a folder that was only renamed.
+                ensure!(place.moved_to.is_none(), "{place}; for a separate share, choose a name with --name");
+                let share = &place.share;
                 // Other members would get files that the command does not give them.
                 ensure!(
                     share.members.iter().all(|member| member.user == key),
                     "{} is in the place of the share {}, which has other members; to give all of them its files, run \
                      `kfs share --adopt {}`; for a separate share, choose a name with --name",
                     shown(path),
-                    path_of(&share),
+                    path_of(share),
                     quoted(path)
                 );
-                relocate::adopt(home, path, &share, reporter).await?;
-                (share, None)
+                relocate::adopt(home, path, &place, reporter).await?;
+                (place.share, None)
             }
             _ => {
                 let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
@@ -87,11 +90,11 @@ pub async fn adopt(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
         relocate::remove_adopted(home, path, &share, reporter).await?;
         return Ok(share);
     }
-    let share = places::displaced_at(home, path).await?;
-    let share = share
+    let place = places::displaced_at(home, path).await?;
+    let place = place
         .with_context(|| format!("{} is not a directory in the place of a share; see `kfs shares`", shown(path)))?;
-    relocate::adopt(home, path, &share, reporter).await?;
-    Ok(share)
+    relocate::adopt(home, path, &place, reporter).await?;
+    Ok(place.share)
 }
 
 /// Makes the user of `grant` the owner of the share at `path`. Returns the share and that user's key.
@@ -161,7 +164,9 @@ async fn checked_key(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result
 
 pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<ShareInfo> {
     let share = match existing_share(home, path).await {
-        Err(error) if !is_connection_failure(&error) => places::displaced_at(home, path).await?.ok_or(error)?,
+        Err(error) if !is_connection_failure(&error) => {
+            places::displaced_at(home, path).await?.filter(|place| place.moved_to.is_none()).ok_or(error)?.share
+        }
         share => share?,
     };
     let was_member = share.members.iter().any(|current| current.user.name == member);

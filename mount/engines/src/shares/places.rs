@@ -1,7 +1,8 @@
 //! Finds the private directories that have taken the place of a share, whose members would wait for new files forever.
 //!
 //! No removal has to cooperate, so the check covers every interface and older releases. `kfs share` records each link's
-//! inode and path in an extended attribute of the home. Once that inode is gone, history supplies its later paths.
+//! inode and path in an extended attribute of the home. Once the link has left that path, history supplies its
+//! later ones.
 
 use super::is_own;
 use crate::history::renames::path_of;
@@ -18,7 +19,6 @@ use proto::message::{
 };
 use proto::{Ino, Position, Time};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
@@ -27,12 +27,15 @@ use tokio::sync::OnceCell;
 
 const XATTR_PREFIX: &str = "user.kfs.share-link.";
 const ROOT: &str = "/";
+const MAX_PATHS: usize = 16;
 
-/// A path at which a share was, before it lost its link. It displays as the warning about a directory there.
+/// A path at which a share was, before its link was removed or renamed. It displays as the warning about a directory there.
 #[derive(Clone)]
 pub struct Place {
     pub share: ShareInfo,
     pub path: OsString,
+    /// The link's path, unless it is gone.
+    pub moved_to: Option<OsString>,
 }
 
 /// What the home records about one share.
@@ -40,7 +43,8 @@ pub struct Place {
 struct Record {
     /// The link and the position of its creation, unless the link is known to be gone.
     link: Option<(Ino, Position)>,
-    paths: BTreeSet<OsString>,
+    /// The link's paths, oldest first.
+    paths: Vec<OsString>,
 }
 
 /// One check of a home.
@@ -56,7 +60,7 @@ pub async fn displaced(home: &Tree) -> Result<Vec<Place>> {
     taken(home, vacated(home).await?).await
 }
 
-/// The former places of the shares that have members, but no link. This takes one request if the user has no shares.
+/// The former places of the shares that have members. This takes one request if the user has no shares.
 pub async fn vacated(home: &Tree) -> Result<Vec<Place>> {
     let mut shares = home.session.shares().await?;
     shares.retain(|share| is_own(share, home.root) && !share.members.is_empty());
@@ -70,8 +74,10 @@ pub async fn vacated(home: &Tree) -> Result<Vec<Place>> {
     let check = async |share: &ShareInfo| {
         let value =
             xattrs.iter().find(|(name, _)| name.as_slice() == xattr_name(share)).map(|(_, value)| value.clone());
-        let paths = Box::pin(search.vacated(share, value)).await?;
-        Ok(Vec::from_iter(paths.into_iter().map(|path| Place { share: share.clone(), path })))
+        let Record { link, mut paths } = Box::pin(search.refresh(share, value)).await?;
+        let moved_to = link.and_then(|_| paths.pop());
+        let place = |path| Place { share: share.clone(), path, moved_to: moved_to.clone() };
+        Ok(Vec::from_iter(paths.into_iter().map(place)))
     };
     let mut places = pipeline(shares.iter().map(&check)).await?.concat();
     places.sort_by(|a, b| a.path.cmp(&b.path));
@@ -89,15 +95,15 @@ pub async fn taken(home: &Tree, vacated: Vec<Place>) -> Result<Vec<Place>> {
     Ok(taken)
 }
 
-/// The share whose place the directory at `path` has taken.
-pub(super) async fn displaced_at(home: &Tree, path: &OsStr) -> Result<Option<ShareInfo>> {
+/// The place that the directory at `path` has taken.
+pub(super) async fn displaced_at(home: &Tree, path: &OsStr) -> Result<Option<Place>> {
     let path = crate::remote::path_of(&names(path)?);
     let mut places = vacated(home).await?;
     places.retain(|place| place.path == path);
-    Ok(taken(home, places).await?.into_iter().map(|place| place.share).max_by_key(|share| share.namespace))
+    Ok(taken(home, places).await?.into_iter().max_by_key(|place| place.share.namespace))
 }
 
-/// Records the link at `path`. After a failure, as at a full quota, a later check searches for the link.
+/// Records the link at `path`, and drops its earlier paths. After a failure, as at a full quota, a later check searches for the link.
 pub(super) async fn remember(home: &Tree, share: &ShareInfo, path: &OsStr) {
     if let Ok(names) = names(path)
         && let Ok(Some(record)) = Record::of_link_at(home, share, &crate::remote::path_of(&names)).await
@@ -127,6 +133,17 @@ impl Place {
 
     pub fn remedy(&self) -> String {
         let path = quoted(&self.path);
+        if let Some(folder) = self.moved_to.as_ref().map(quoted) {
+            let keep = format!("to keep them private, run `kfs share --primary {folder}`");
+            return match self.share.role {
+                Some(Role::Owner) => {
+                    format!(
+                        "to replace the share's files, now at {folder}, with them, run `kfs share --adopt {path}`; {keep}"
+                    )
+                }
+                _ => format!("write to {folder} instead; {keep}"),
+            };
+        }
         let end = match &self.share.members[..] {
             _ if self.share.role != Some(Role::Owner) => {
                 let share = quoted(OsStr::from_bytes(&share_path(&self.share)));
@@ -146,17 +163,12 @@ impl fmt::Display for Place {
 }
 
 impl Search<'_> {
-    /// The share's former paths, or none while it has a link. Updates the stored record.
-    async fn vacated(&self, share: &ShareInfo, value: Option<SealedValue>) -> Result<BTreeSet<OsString>> {
+    /// Updates the share's stored record, and returns it.
+    async fn refresh(&self, share: &ShareInfo, value: Option<SealedValue>) -> Result<Record> {
         let stored = match value {
             Some(value) => proto::msgpack::decode::<Record>(&self.home.session.decrypt_xattr(value).await?).ok(),
             None => None,
         };
-        if let Some((link, _)) = stored.as_ref().and_then(|record| record.link)
-            && self.home.linked_inode(ROOT.as_ref(), link).await?.is_some_and(|attr| attr.kind == FileKind::Symlink)
-        {
-            return Ok(BTreeSet::new());
-        }
         let record = match stored.clone() {
             Some(record) => self.update(share, record).await?,
             None => self.discover(share).await?,
@@ -165,22 +177,31 @@ impl Search<'_> {
             // Without the record, the next check only takes longer.
             let _ = record.save(self.home, share).await;
         }
-        Ok(if record.link.is_some() { BTreeSet::new() } else { record.paths })
+        Ok(record)
     }
 
-    /// The new state of a record whose link is gone.
-    async fn update(&self, share: &ShareInfo, Record { link, mut paths }: Record) -> Result<Record> {
-        if let Some((link, created)) = link {
-            paths.extend(unless_outage(former_paths(self.home, link, created).await)?);
+    async fn update(&self, share: &ShareInfo, mut record: Record) -> Result<Record> {
+        let home = self.home;
+        if let Some((link, created)) = record.link {
+            if let Some(path) = record.paths.last()
+                && home.find(path).await?.is_some_and(|attr| attr.ino == link)
+            {
+                return Ok(record);
+            }
+            if let Some(attr) = home.linked_inode(ROOT.as_ref(), link).await? {
+                record.follow(home, link, path_of(home, ROOT.as_ref(), attr).await?).await?;
+                return Ok(record);
+            }
+            record.follow(home, link, unless_outage(last_path(home, link, created).await)?).await?;
         }
         // An undeleted link has a new inode.
-        for path in &paths {
-            if let Some(record) = Record::of_link_at(self.home, share, path).await? {
+        for path in &record.paths {
+            if let Some(record) = Record::of_link_at(home, share, path).await? {
                 return Ok(record);
             }
         }
-        let elsewhere = if link.is_some() { primary_link(self.home, &self.links, share).await? } else { None };
-        Ok(elsewhere.unwrap_or(Record { link: None, paths }))
+        let elsewhere = if record.link.is_some() { primary_link(home, &self.links, share).await? } else { None };
+        Ok(elsewhere.unwrap_or(Record { link: None, ..record }))
     }
 
     /// The first record of a share that an older release has made, or that the user has received.
@@ -218,7 +239,22 @@ impl Record {
     }
 
     fn new(link: &Attr, path: Option<OsString>) -> Record {
-        Record { link: Some((link.ino, link.version)), paths: BTreeSet::from_iter(path) }
+        Record { link: Some((link.ino, link.version)), paths: Vec::from_iter(path) }
+    }
+
+    /// Adds the paths that the link has had since the last recorded one, up to `latest`.
+    async fn follow(&mut self, home: &Tree, link: Ino, latest: Option<OsString>) -> Result<()> {
+        let Some(latest) = latest else { return Ok(()) };
+        let all = unless_outage(versions::under_all_names(home, &latest).await.map_err(Into::into))?;
+        let paths = all.into_iter().filter(|named| named.version.attr.ino == link).map(|named| named.path);
+        let newest_first = Vec::from_iter(paths.rev().take_while(|path| self.paths.last() != Some(path)));
+        for path in newest_first.into_iter().rev().chain([latest]) {
+            // A rename back undoes the renames in between.
+            let kept = self.paths.iter().position(|earlier| *earlier == path).unwrap_or(self.paths.len());
+            self.paths.truncate(kept.min(MAX_PATHS - 1));
+            self.paths.push(path);
+        }
+        Ok(())
     }
 
     async fn save(&self, home: &Tree, share: &ShareInfo) -> Result<()> {
@@ -237,12 +273,10 @@ async fn primary_link(tree: &Tree, all: &OnceCell<Vec<(Ino, Bytes)>>, share: &Sh
     Ok(Some(Record::new(&link, path_of(tree, ROOT.as_ref(), link.clone()).await?)))
 }
 
-/// The paths that history has for a removed link. A job may rename the folder before it removes it.
-async fn former_paths(home: &Tree, link: Ino, created: Position) -> Result<Vec<OsString>> {
-    let Some((mark, attr)) = last_seen(home, link, created).await? else { return Ok(Vec::new()) };
-    let Some(last) = path_of(&home.at(mark), ROOT.as_ref(), attr).await? else { return Ok(Vec::new()) };
-    let all = versions::under_all_names(home, &last).await?.into_iter();
-    Ok(all.filter(|named| named.version.attr.ino == link).map(|named| named.path).chain([last]).collect())
+/// The last path that history has for a removed link. A job may rename the folder before it removes it.
+async fn last_path(home: &Tree, link: Ino, created: Position) -> Result<Option<OsString>> {
+    let Some((mark, attr)) = last_seen(home, link, created).await? else { return Ok(None) };
+    Ok(path_of(&home.at(mark), ROOT.as_ref(), attr).await?)
 }
 
 /// Bisects history by time for the last mark that shows a removed inode.

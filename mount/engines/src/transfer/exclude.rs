@@ -40,13 +40,26 @@ impl Pattern {
         !self.needs_dir && matches!(self.whole.glob().glob(), "*" | "**")
     }
 
+    /// Whether it is empty, as an unset variable makes it.
+    pub fn is_empty(&self) -> bool {
+        self.whole.glob().glob().is_empty()
+    }
+
+    /// False if it matches nothing at, above or below the directory `dir`, which is `source` or starts with it.
+    pub fn may_reach(&self, source: &Path, dir: &Path) -> bool {
+        let is_literal = |name: &&str| !name.contains(['*', '?', '[', '{', '\\']);
+        let start = names_of(&PathBuf::from_iter(self.whole.glob().glob().split('/').take_while(is_literal)));
+        let overlaps = |dir: PathBuf| dir.starts_with(&start) || start.starts_with(dir);
+        self.suffix.is_some()
+            || overlaps(names_of(dir.strip_prefix(source).unwrap_or(dir)))
+            || overlaps(names_of(dir))
+            || self.is_local && absolute(dir).is_ok_and(|dir| overlaps(names_of(&dir)))
+    }
+
     /// `path` is the command's `source`, or starts with it.
     pub fn matches(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
         let below = |top: &Path| path.strip_prefix(top).unwrap_or(path);
-        let is_spelled = |path: &Path| {
-            let names = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
-            self.whole.is_match(PathBuf::from_iter(names))
-        };
+        let is_spelled = |path: &Path| self.whole.is_match(names_of(path));
         let is_match = match &self.suffix {
             Some(suffix) => suffix.is_match(below(source.file_name().and(source.parent()).unwrap_or(source))),
             None => path != source && self.whole.is_match(below(source)),
@@ -54,6 +67,10 @@ impl Pattern {
         let is_absolute_match = || self.is_local && absolute(path).is_ok_and(|path| is_spelled(&path));
         (is_dir || !self.needs_dir) && (is_match || is_spelled(path) || is_absolute_match())
     }
+}
+
+fn names_of(path: &Path) -> PathBuf {
+    path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir)).collect()
 }
 
 #[cfg(test)]

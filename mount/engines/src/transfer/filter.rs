@@ -4,7 +4,7 @@ use super::exclude::Pattern;
 use proto::Time;
 use std::path::Path;
 
-/// A file must pass every part. Only `exclude` applies to directories.
+/// A file must pass every part. A directory is left out if it is excluded, or if no `include` can reach it.
 #[derive(Default)]
 pub struct Filter {
     /// If there are any, a file or a directory above it must match one.
@@ -29,7 +29,9 @@ impl Filter {
 
     /// `path` is the command's `source`, or starts with it.
     pub fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
+        let is_out_of_reach = is_dir && !self.include.iter().any(|pattern| pattern.may_reach(source, path));
+        is_out_of_reach && !self.include.is_empty()
+            || self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
     }
 
     /// Whether a file that is not excluded is selected.
@@ -56,5 +58,20 @@ mod tests {
         };
         assert!(picks("*.d", "/etc/conf.d/a.d") && picks("sub/", "/etc/conf.d/sub/deep/file"));
         assert!(!picks("*.d", "/etc/conf.d/file") && !picks("etc", "/etc/conf.d/file"));
+    }
+
+    #[test]
+    fn an_anchored_include_opens_no_other_directory() {
+        let opened = |pattern: &str| {
+            let filter = Filter { include: vec![pattern.parse().unwrap()], ..Filter::default() };
+            let is_opened = |dir: &&str| !filter.excludes("/srv".as_ref(), &Path::new("/srv").join(dir), true);
+            Vec::from_iter(["", "a", "a/b", "a/b/c", "a/x", "x"].into_iter().filter(is_opened))
+        };
+        for pattern in ["/a/b", "./a/b/", "/a/b/**", "/a/b/*/*.txt", "/srv/a/b/*"] {
+            assert_eq!(opened(pattern), ["", "a", "a/b", "a/b/c"], "{pattern}");
+        }
+        for pattern in ["a/b", "*.txt", "/*/b", "/{a,x}/b"] {
+            assert_eq!(opened(pattern).len(), 6, "{pattern}");
+        }
     }
 }

@@ -162,9 +162,9 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 json!({ "id": version.id, "time": seconds(version.time), "info": info, "author": author::to_json(author) })
             })));
         }
-        (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
+        (Request::Mkdir { path, mode }, _) => kfs.checking_shares(&path.0, || kfs.create_dir_with(&path.0, mode))?,
         (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
-        (Request::Rename { path, to }, _) => kfs.rename(path.0, to.0)?,
+        (Request::Rename { path, to }, _) => kfs.checking_shares(&to.0, || kfs.rename(&path.0, &to.0))?,
         (Request::Remove { path, recursive: true }, _) => kfs.remove_all_until(&path.0, channel.cancelled())?,
         (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
         (Request::Open { path, at }, _) => {

@@ -60,6 +60,11 @@ pub trait Controlled: Send + Sync + 'static {
         Box::pin(async { Err("this mount cannot be flushed".to_owned()) })
     }
 
+    /// The flush for the account of a root mount, which cannot use the login for checks of its own.
+    fn account_flush(&self, timeout: Duration) -> Flushing {
+        self.flush(timeout)
+    }
+
     /// The kfs user of the mount.
     fn user(&self) -> Option<MountUser> {
         None
@@ -194,8 +199,10 @@ async fn serve_connection(
                 send_reply(&mut stream, &Reply::Status(status)).await?;
             }
             Ok(Request::Flush { timeout }) => {
+                let flushing =
+                    if account.is_some() { controlled.account_flush(timeout) } else { controlled.flush(timeout) };
                 let result = tokio::select! {
-                    result = controlled.flush(timeout) => result,
+                    result = flushing => result,
                     _ = stream.fill_buf() => return Ok(()),
                 };
                 send_reply(&mut stream, &Reply::Flushed(result)).await?;

@@ -10,7 +10,8 @@ use crate::remote::{Tree, moved_name};
 use crate::report::Reporter;
 use crate::shares::inventory::Inventory;
 use crate::shares::mirror::Mirror;
-use crate::shares::{places, writers};
+use crate::shares::places::{self, Place};
+use crate::shares::writers;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::{quoted, shown};
@@ -20,13 +21,15 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::Path;
 
-pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
+pub async fn adopt(home: &Tree, path: &OsStr, place: &Place, reporter: &dyn Reporter) -> Result<()> {
+    let share = &place.share;
     let shared = path_of(share);
     ensure!(share.role == Some(Role::Owner), "only {} can replace the files of {shared}", share.current_owner());
     // The record does not know of a link that was undeleted and then moved.
-    let links = home.primary_links(&ProgressBar::hidden()).await?;
+    let mut links = home.primary_links(&ProgressBar::hidden()).await?;
+    links.retain(|(_, target)| *target == link_target(share));
     ensure!(
-        links.iter().all(|(_, target)| *target != link_target(share)) || has_spare_link(home, path, share).await?,
+        links.is_empty() || place.moved_to.is_some() || has_spare_link(home, path, share).await?,
         "{shared} has another folder again; run `kfs share --primary` on that one"
     );
     remove_original(home, share, reporter).await?;
@@ -39,6 +42,11 @@ pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn 
     let before = version_id(&copy.session.mark_now().await?);
     let old = Inventory::read(&copy, copy.root, reporter).await?;
     confirm_deletions(&old, &folder, reporter).await?;
+    // A later removal of the renamed folder would empty the share.
+    if let Some(old) = &place.moved_to {
+        home.remove(old, false).await?;
+        reporter.notice(format!("moving the shared folder from {} back to {}", shown(old), shown(path)));
+    }
     // The copy sets the top's mode last, and the old mode may be wider.
     let change = AttrChange { mode: Some(old.top.mode & folder.inventory.top.mode), ..AttrChange::default() };
     copy.call(path, Op::Upload(Upload::Setattr { ino: copy.root, change })).await?;
