@@ -1,7 +1,11 @@
 //! The key fingerprints that this machine has pinned for one user, in one file each.
+//!
+//! Each key pair of the user has a directory. A password reset replaces the pair but keeps the home key, so the
+//! directories that have pinned the same home key are one user's, and each inherits the pins that it lacks.
 
 use anyhow::{Context, Result, ensure};
 use proto::message::{ShareInfo, UserKey, UserName};
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -12,6 +16,8 @@ const MAX_FILE_BYTES: u64 = 128;
 
 pub struct KnownKeys {
     dir: PathBuf,
+    /// The directories of the user's other key pairs, the last one to be created first.
+    inherited: Vec<PathBuf>,
 }
 
 #[derive(Clone, Copy)]
@@ -34,7 +40,29 @@ impl KnownKeys {
     /// Uses the subdirectory of `state` that is named after the user's `own` key, which tells clusters apart. That key
     /// derives from the private key, so a server cannot select other pins.
     pub fn new(state: &Path, own: &UserKey) -> KnownKeys {
-        KnownKeys { dir: state.join("known-keys").join(own.fingerprint()) }
+        let pins = KnownKeys::in_dir(state.join("known-keys").join(own.fingerprint()));
+        // Every login reports a damaged pin of the home key.
+        match pins.read(Subject::Home) {
+            Ok(Some(home)) => pins.inherit(&home),
+            _ => pins,
+        }
+    }
+
+    /// Also uses the pins of the other key pairs whose home key has this fingerprint.
+    pub(super) fn inherit(self, home: &str) -> KnownKeys {
+        let pinned_at = |dir: &PathBuf| {
+            let other = KnownKeys::in_dir(dir.clone());
+            other.read(Subject::Home).ok()?.filter(|pinned| pinned == home)?;
+            fs::metadata(other.file(Subject::Home)).and_then(|file| file.modified()).ok()
+        };
+        let entries = self.dir.parent().and_then(|all| fs::read_dir(all).ok()).into_iter().flatten().flatten();
+        let others = entries.map(|entry| entry.path()).filter(|dir| *dir != self.dir);
+        let by_age = BTreeSet::from_iter(others.filter_map(|dir| Some((pinned_at(&dir)?, dir))));
+        KnownKeys { inherited: by_age.into_iter().rev().map(|(_, dir)| dir).collect(), ..self }
+    }
+
+    fn in_dir(dir: PathBuf) -> KnownKeys {
+        KnownKeys { dir, inherited: Vec::new() }
     }
 
     pub fn read(&self, subject: Subject) -> Result<Option<String>> {
@@ -53,7 +81,7 @@ impl KnownKeys {
 
     pub fn write(&self, subject: Subject, fingerprint: &str) -> Result<()> {
         static WRITES: AtomicU64 = AtomicU64::new(0);
-        let path = self.file(subject);
+        let path = self.dir.join(subject.file_name());
         let partial = self.dir.join(format!(".{}-{}", std::process::id(), WRITES.fetch_add(1, Ordering::Relaxed)));
         let write = || -> io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
@@ -65,8 +93,11 @@ impl KnownKeys {
         write().inspect_err(|_| drop(fs::remove_file(&partial))).with_context(|| format!("cannot write {path:?}"))
     }
 
+    /// The file that holds the pin, or would hold it.
     pub fn file(&self, subject: Subject) -> PathBuf {
-        self.dir.join(subject.file_name())
+        let name = subject.file_name();
+        let mut files = [&self.dir].into_iter().chain(&self.inherited).map(|dir| dir.join(&name));
+        files.find(|file| file.exists()).unwrap_or_else(|| self.dir.join(&name))
     }
 }
 

@@ -52,7 +52,7 @@ impl Trust {
              file only if it is damaged",
             pins.file(Subject::Home)
         );
-        let trust = Trust { pins: Some(pins), ..Trust::new(self.own.clone(), self.home.clone()) };
+        let trust = Trust { pins: Some(pins.inherit(&offered)), ..Trust::new(self.own.clone(), self.home.clone()) };
         if pinned.is_none() {
             trust.try_pin(Subject::Home, &offered);
         }

@@ -362,3 +362,30 @@ async fn a_pinned_member_needs_no_proof_to_become_the_owner() {
     assert_eq!(role(&bob).await, Role::Owner);
     fixture.server.stop().await.unwrap();
 }
+
+#[kfs_macros::simulated_test]
+async fn pins_survive_password_resets_and_stay_with_their_user() {
+    let fixture = Fixture::new(&["anna", "bob", "carl"]).await;
+    let (anna, bob, share) = fixture.team().await;
+    fixture.pin("laptop", &bob, &anna.own_key());
+    bob.open_share(share, None).await.unwrap().close().await;
+    bob.close().await;
+    let pin_of_anna = |client: &Client| {
+        let pins = kfs_client::KnownKeys::new(&fixture.cluster.dir.path().join("laptop"), &client.own_key());
+        pins.read(kfs_client::Subject::User(&user("anna"))).unwrap()
+    };
+    for _ in 0..2 {
+        fixture.cluster.set_password("bob").await;
+        let bob = fixture.login("bob", "laptop", None).await.unwrap();
+        let key = bob.own_key();
+        anna.grant_share(share, &key, Role::Writer).await.unwrap();
+        fixture.double.alter_shares(move |share| forge_membership(share, &key));
+        assert_stays_closed(&bob, share).await;
+        fixture.double.alter_shares(|_| ());
+        bob.open_share(share, None).await.unwrap().close().await;
+        assert_eq!(pin_of_anna(&bob), Some(anna.own_key().fingerprint()));
+        bob.close().await;
+    }
+    assert_eq!(pin_of_anna(&fixture.login("carl", "laptop", None).await.unwrap()), None);
+    fixture.server.stop().await.unwrap();
+}
