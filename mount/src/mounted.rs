@@ -459,6 +459,11 @@ impl Control {
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
 
+    fn flush_for(&self, caller: flush::Caller, timeout: Duration) -> Flushing {
+        let flushing = flush::run(self.volumes.clone(), self.losses.clone(), self.identity.clone(), caller, timeout);
+        Box::pin(async { flushing.await.map_err(|error| format!("{error:#}")) })
+    }
+
     fn pending(volumes: &Volumes) -> Pending {
         let mut pending = Pending::default();
         for fs in volumes.all() {
@@ -495,13 +500,12 @@ impl Controlled for Control {
     }
 
     fn flush(&self, timeout: Duration) -> Flushing {
-        let flushing = flush::run(self.volumes.clone(), self.losses.clone(), self.identity.clone(), timeout);
-        Box::pin(async { flushing.await.map_err(|error| format!("{error:#}")) })
+        self.flush_for(flush::Caller::Owner, timeout)
     }
 
     fn account_flush(&self, timeout: Duration) -> Flushing {
         let checking = displaced::refuse(self.volumes.clone(), self.root.clone(), Instant::now() + timeout);
-        Box::pin(self.flush(timeout).and_then(|()| checking))
+        Box::pin(self.flush_for(flush::Caller::Account, timeout).and_then(|()| checking))
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

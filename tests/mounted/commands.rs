@@ -123,6 +123,20 @@ fn the_fstab_account_uses_its_own_login() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
+fn flush_tells_the_fstab_account_only_the_number_of_conflicts() {
+    let cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let mount = cluster.mount_with("ann", "allow_other,uid=54321,gid=54321").unwrap();
+    let body = r#"
+        conflicts=$passwords/state/kfs/conflicts; ln -s conflicts "$conflicts"; trap 'rm "$conflicts"' EXIT
+        fails 'The first' kfs flush .
+        export HOME=$1; unset XDG_STATE_HOME XDG_RUNTIME_DIR KFS_USER KFS_PASSWORD_FILE KFS_CONFIG
+        fails 'in the state directory$' setpriv --reuid 54321 --regid 54321 --clear-groups kfs flush ."#;
+    script(&cluster, "ann", mount.path(), body);
+}
+
+#[test]
 fn flush_fails_while_an_earlier_mounts_journal_is_unsent() {
     let mut cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("ann").unwrap();

@@ -139,6 +139,10 @@ fn saves_during_a_restart_are_reported_and_do_not_block_a_mount() {
     // The next mount reports what this one has found.
     run::wait_for("the status", READY_BOUND, || status(&dir).contains("LOSS").then_some(())).unwrap();
     mount.unmount().unwrap();
+    shared().user_add("strays-other").unwrap();
+    let other = shared().mount_at("strays-other", "", &dir).unwrap();
+    shared().shell(r#"kfs flush "$1""#).arg(&dir).finish().unwrap();
+    other.unmount().unwrap();
     let _mount = shared().mount_at("strays", "", &dir).unwrap();
     let error = failed_flush(&dir);
     let line = error.lines().find(|line| line.contains("\"result\"")).expect(&error);

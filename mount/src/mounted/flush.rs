@@ -16,20 +16,29 @@ use tokio::task::spawn_blocking;
 /// The most losses that one error lists.
 const MAX_LISTED: usize = 10;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Caller {
+    /// The mount's own user, or root.
+    Owner,
+    /// The user that `uid=` names on a root mount. The state directory's conflicts may be those of other mounts.
+    Account,
+}
+
 pub async fn run(
     volumes: Arc<Volumes>,
     losses: Arc<LossFinder>,
     identity: MountIdentity,
+    caller: Caller,
     timeout: Duration,
 ) -> Result<()> {
-    let Ok(result) = tokio::time::timeout(timeout, flush(&volumes, &losses, identity)).await else {
+    let Ok(result) = tokio::time::timeout(timeout, flush(&volumes, &losses, identity, caller)).await else {
         let example = volumes.unsent().first().map(|unsent| format!(" (pending: {})", unsent.what)).unwrap_or_default();
         bail!("timed out{example}; the mount keeps sending: see `kfs status`, or raise --timeout");
     };
     result
 }
 
-async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdentity) -> Result<()> {
+async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdentity, caller: Caller) -> Result<()> {
     ensure!(
         !volumes.has_orphaned_journals().await?,
         "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then. \
@@ -42,7 +51,7 @@ async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdent
     volumes.fsync_all(&wait_limit).await?;
     join_all(all.iter().map(|fs| fs.client().save_conflicts())).await;
     losses.scan().await?;
-    let conflicts = check_conflicts(volumes.clone()).await;
+    let conflicts = check_conflicts(volumes.clone(), caller).await;
     let lost = losses.take_unreported();
     if !lost.is_empty() {
         let mut listed = lost[..lost.len().min(MAX_LISTED)].join("\n  ");
@@ -71,10 +80,11 @@ async fn write_mapped(volumes: &Volumes, identity: MountIdentity) -> Result<()> 
     Ok(())
 }
 
-async fn check_conflicts(volumes: Arc<Volumes>) -> Result<()> {
+async fn check_conflicts(volumes: Arc<Volumes>, caller: Caller) -> Result<()> {
     let conflicts = spawn_blocking(move || super::conflicts(&volumes)).await?.unwrap_or_default();
     let count = conflicts.listed.len() + conflicts.unlisted;
-    let first = conflicts.listed.first().map(|first| format!(". The first: {}", first.what)).unwrap_or_default();
+    let first = conflicts.listed.first().filter(|_| caller == Caller::Owner);
+    let first = first.map(|first| format!(". The first: {}", first.what)).unwrap_or_default();
     ensure!(
         count == 0,
         "changes are saved as conflicts on this machine ({count}); run `kfs recover` as the mount's user, then \

@@ -1,7 +1,7 @@
 //! Finds the losses that the filesystem cannot see itself, and lists all of a mount's losses.
 //!
 //! Those are the files that a killed mount had open for writing, saves that went to the local disk during a restart, and
-//! the losses that an earlier mount of this directory has not reported.
+//! the losses that the user's earlier mount of this directory has not reported.
 
 use crate::locate::{locate, read_metadata};
 use kfs_client::{CallError, Client};
@@ -30,7 +30,8 @@ const MAX_DEPTH: usize = 256;
 const MAX_NAMES: usize = 5;
 /// A file that shrank longer ago, such as a rotated log, is meant to be shorter.
 const MAX_SAVE_SECS: i64 = 24 * 3600;
-const NOTE: &str = "losses";
+/// The note of a 0.1.4 mount, which names no user.
+const UNNAMED_NOTE: &str = "losses";
 
 pub struct LossFinder {
     volumes: Arc<Volumes>,
@@ -91,7 +92,7 @@ impl LossFinder {
         self.of_each_volume(|fs| fs.losses().take_unreported())
     }
 
-    /// Leaves the unreported losses to the directory's next mount, which may be running already.
+    /// Leaves the unreported losses to this user's next mount of the directory, which may be running already.
     pub fn hand_over(&self) {
         let lines = String::from_iter(self.take_unreported().iter().map(|what| format!("{what}\n")));
         let write = |path: PathBuf| {
@@ -100,13 +101,20 @@ impl LossFinder {
         };
         if !lines.is_empty() {
             // The log has them in any case.
-            let _ = note_file(&self.mountpoint, NOTE).and_then(write);
+            let _ = note_file(&self.mountpoint, &self.note()).and_then(write);
         }
     }
 
     fn take_left(&self) -> String {
         let take = |path| fs::read_to_string(&path).and_then(|lines| fs::remove_file(path).map(|()| lines));
-        note_file(&self.mountpoint, NOTE).and_then(take).unwrap_or_default()
+        let notes = [UNNAMED_NOTE.to_owned(), self.note()];
+        notes.iter().filter_map(|note| note_file(&self.mountpoint, note).and_then(take).ok()).collect()
+    }
+
+    /// Losses name the user's files, so another login must not get them.
+    fn note(&self) -> String {
+        let user = self.volumes.home().own_key();
+        format!("losses-{}-{}", user.home.0, user.name)
     }
 
     fn of_each_volume(&self, lines: impl Fn(&Fs) -> Vec<String>) -> Vec<String> {

@@ -61,6 +61,7 @@ pub trait Controlled: Send + Sync + 'static {
     }
 
     /// The flush for the account of a root mount, which cannot use the login for checks of its own.
+    /// Its errors must not show more than [`Controlled::account_status`].
     fn account_flush(&self, timeout: Duration) -> Flushing {
         self.flush(timeout)
     }
