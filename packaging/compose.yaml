@@ -2,7 +2,7 @@
 name: kfs
 
 services:
-  # This broker has no TLS and no login, so it publishes no port.
+  # This broker has no TLS and no login, so it publishes no port. The host's users can still reach the container.
   kafka:
     image: apache/kafka:4.1.0
     restart: unless-stopped

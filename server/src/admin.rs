@@ -79,7 +79,7 @@ pub async fn epoch_of(cluster: &ClusterKey, log: &dyn Log) -> Result<Option<Epoc
             tries += 1;
             match epoch_in_last(cluster, log, last).await {
                 Err(LogError::OutOfRange { .. }) if tries < TRIES => {}
-                result => break result?,
+                result => break result?.own,
             }
         };
         if epoch.is_some() {
@@ -89,12 +89,25 @@ pub async fn epoch_of(cluster: &ClusterKey, log: &dyn Log) -> Result<Option<Epoc
     Ok(None)
 }
 
-/// The highest epoch among the newest `last` records of partition 0.
-async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result<Option<Epoch>, LogError> {
+/// Whether the newest server records are from a later epoch than any under this key, as they are after a rekey.
+pub(crate) async fn has_later_key(cluster: &ClusterKey, log: &dyn Log) -> Result<bool, LogError> {
+    const LAST_RECORDS: u64 = 1 << 10;
+    epoch_in_last(cluster, log, LAST_RECORDS).await.map(|epochs| epochs.foreign > epochs.own)
+}
+
+/// The highest epochs of server records under this cluster key, and under any other.
+#[derive(Default)]
+struct Epochs {
+    own: Option<Epoch>,
+    foreign: Option<Epoch>,
+}
+
+/// Searches the newest `last` records of partition 0.
+async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result<Epochs, LogError> {
     let context = Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition: 0, answers: None };
     let (first, next) = log.bounds(Topic::Requests, 0)?;
     let mut at = first.max(next.saturating_sub(last));
-    let mut epoch = None;
+    let mut epochs = Epochs::default();
     let mut consumer = log.read_from(&[(Topic::Requests, 0, Start::At(at))])?;
     while at < next {
         let Some(record) = consumer.next().await else { break };
@@ -102,18 +115,17 @@ async fn epoch_in_last(cluster: &ClusterKey, log: &dyn Log, last: u64) -> Result
         at = record.offset + 1;
         let Ok(frame) = Frame::parse(record.value) else { continue };
         let header = frame.header();
+        if header.kind != Kind::Server || Some(header.epoch) <= epochs.own {
+            continue;
+        }
         // Anyone can forge a header, so the frame must also authenticate under the server key.
-        if header.kind == Kind::Server
-            && Some(header.epoch) > epoch
-            && !matches!(
-                open::<message::ServerBody>(&cluster.server_key(header.epoch), &frame, &context),
-                Err(SealError::Forged | SealError::Malformed(_))
-            )
-        {
-            epoch = Some(header.epoch);
+        match open::<message::ServerBody>(&cluster.server_key(header.epoch), &frame, &context) {
+            Err(SealError::Forged) => epochs.foreign = epochs.foreign.max(Some(header.epoch)),
+            Err(SealError::Malformed(_)) => {}
+            _ => epochs.own = Some(header.epoch),
         }
     }
-    Ok(epoch)
+    Ok(epochs)
 }
 
 impl Admin {

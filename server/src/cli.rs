@@ -18,6 +18,7 @@ pub mod manuals;
 mod quota;
 mod rekey;
 mod remove;
+mod renewals;
 mod restore_points;
 mod serve;
 mod servers;
@@ -101,8 +102,8 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// List the connected users, with each session's device, version and traffic of the last five minutes.
-    Sessions(usage::ListArgs),
+    /// List the connected users, with each session's device, version, locks and traffic of the last five minutes.
+    Sessions(usage::SessionArgs),
     /// Back up the running cluster to a directory, and verify the copy.
     Backup(backup::BackupArgs),
     /// Create a data directory from a backup or a restore point. Later changes and revocations are undone.
@@ -198,9 +199,8 @@ enum User {
         /// The recovery private key that `init` wrote.
         #[arg(long, value_name = "FILE")]
         recovery: PathBuf,
-        /// Do not ask before giving the user the keys of received shares again.
-        #[arg(short, long)]
-        yes: bool,
+        #[command(flatten)]
+        choice: renewals::Choice,
         /// Also write a new device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
@@ -256,7 +256,7 @@ enum User {
     /// Both also cover the shares that the user owns. Lowering the limit thins history at once, after a question on a
     /// terminal.
     History(history::HistoryArgs),
-    /// List all users with their files, history, snapshots and quota, the largest first.
+    /// List all users with their files, history, snapshots, quota and last use, the largest first.
     List(usage::ListArgs),
     /// Add users from a file of `name:password` lines. One invalid line rejects the whole file.
     Import {
@@ -497,7 +497,10 @@ fn users(user: User) -> anyhow::Result<()> {
                     // Write the file first, so that a credential that cannot be saved is never registered.
                     device.write(file)?;
                 }
-                remove_credential_if_rejected(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
+                let added = admin.user_add(std::slice::from_ref(&spec)).await;
+                remove_credential_if_rejected(added, credential.as_deref())?;
+                accounts::warn_of_similar_names(&mut admin, [name.as_str()]).await;
+                Ok(())
             })?;
             outln!("added the user {name}; root mounts show uid {uid} and gid {gid} as the default owner")?;
             print_credential_path(credential.as_deref())?;
@@ -508,14 +511,14 @@ fn users(user: User) -> anyhow::Result<()> {
             errln!("next, on the user's machine: {}", login_command(&name, &setting.kafka));
             Ok(())
         }
-        User::Passwd { name, recovery: key_file, yes, credential, password, cluster } => {
+        User::Passwd { name, recovery: key_file, choice, credential, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let recovery = KeyPair::read_recovery(&key_file)?;
             let password =
                 read_password("kfs-server", password.password_file.as_deref(), &format!("New password for {name}"))?;
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
-            let received = shares::choose_renewals(&setting, &name, yes)?;
+            let received = renewals::choose(&setting, &name, &choice, &recovery, &key_file)?;
             connected(&setting, async |mut admin| {
                 admin.keep_fingerprints_beside(&key_file);
                 if let (Some(file), Some(device)) = (&credential, &device) {
@@ -525,7 +528,7 @@ fn users(user: User) -> anyhow::Result<()> {
                     // The credential was not sent, even if the password change still takes effect.
                     let _ = credential.as_ref().map(std::fs::remove_file);
                 })?;
-                shares::renew_keys(&mut admin, &received, &pair, &recovery).await;
+                renewals::renew(&mut admin, &received, &pair, &recovery).await;
                 user_status::warn_of_lost_shares(&mut admin, &name).await;
                 let Some(device) = &device else { return Ok(()) };
                 let added =
@@ -559,7 +562,9 @@ fn users(user: User) -> anyhow::Result<()> {
             let setting = cluster.setting()?;
             let added = connected(&setting, async |mut admin| {
                 record.apply(&mut admin)?;
-                Ok(admin.user_import(&name, &text, owner).await?)
+                let added = admin.user_import(&name, &text, owner).await?;
+                accounts::warn_of_similar_names(&mut admin, account_list::rows(&text).map(|row| row.name)).await;
+                Ok(added)
             })?;
             outln!("added {added} users")?;
             Ok(())
@@ -579,12 +584,13 @@ fn connected_by<T>(
 ) -> anyhow::Result<T> {
     let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let epoch = epoch_of(setting, &identity, log.as_ref()).await?;
-        let mut admin = Admin::connect(&identity, epoch, log, setting.kafka.timeout).await?;
+        let mut admin = Admin::connect(&identity, epoch, log.clone(), setting.kafka.timeout).await?;
         admin.keep_fingerprints_beside(&setting.data.join("recovery.pub"));
         command(admin).await
-    })
+    });
+    result.map_err(|error| runtime.block_on(rekey::explain_silence(error, setting, &identity, log.as_ref())))
 }
 
 /// Finds the cluster's epoch. The log comes first, so that a copy of the keys is enough; the data directory's `epoch`

@@ -3,9 +3,9 @@
 use crate::unreadable::UnreadableFile;
 use kfs_machine::StoredUsage;
 use proto::message::UserName;
-use proto::{NamespaceId, SessionId};
+use proto::{Ino, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One page of a report. An empty page ends it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -13,6 +13,24 @@ pub(crate) enum Report {
     Usage(Vec<(NamespaceId, StoredUsage)>),
     Sessions(Vec<(SessionId, SessionReport)>),
     Damage(Vec<UnreadableFile>),
+    Locks(Vec<(Ino, LockedFile)>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LockedFile {
+    /// As its users see it. `None` if the server could not find it.
+    pub path: Option<String>,
+    pub lockers: BTreeSet<Locker>,
+}
+
+/// A process that holds or awaits locks of one mode on a file.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Locker {
+    pub is_waiting: bool,
+    pub session: SessionId,
+    /// On the client's machine; 0 if unknown.
+    pub pid: u32,
+    pub is_exclusive: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -150,3 +150,82 @@ fn a_backup_writes_no_key_to_a_disk_that_ignores_modes() {
     assert!(open.contains("umask=077") && !open.contains("disk/kfs/"), "{open}");
     assert!(private.contains("backed up"), "{private}");
 }
+
+#[test]
+fn the_lists_show_who_locks_which_file_and_when_an_account_was_used() {
+    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    ["ann", "idle", "zoe"].iter().for_each(|user| cluster.user_add(user).unwrap());
+    let (zoe, ann) = (cluster.mount("zoe").unwrap(), cluster.mount("ann").unwrap());
+    sh(zoe.path(), "mkdir -p team/sub; touch team/sub/db; sync team/sub/db", &[]).unwrap();
+    cluster.kfs("zoe", &["share", "/team", "ann"]).finish().unwrap();
+    let shared = fs::File::open(ann.join("Shared/zoe/team/sub/db")).unwrap();
+    shared.lock_shared().unwrap();
+    let own = fs::File::create(zoe.join("two\nlines")).unwrap();
+    own.lock().unwrap();
+
+    let table = || cluster.server_command(&["sessions", "--locks"]).finish().unwrap().text();
+    let table =
+        run::wait_for("both locks", READY_BOUND, || Some(table()).filter(|it| it.lines().count() == 3)).unwrap();
+    let has_row = |parts: [&str; 3]| table.lines().any(|line| parts.iter().all(|part| line.contains(part)));
+    assert!(
+        has_row([" ann ", "shared", " /Shared/zoe/team/sub/db"]) && has_row([" zoe ", "exclusive", " /two"]),
+        "{table}"
+    );
+    let sessions = list(&cluster, &["sessions"]);
+    let holder = sessions.iter().find(|session| session["locks"][0]["path"] == "/two\nlines").unwrap();
+    assert!(holder["user"] == "zoe" && holder["locks"][0]["pid"].is_u64(), "{holder}");
+    assert!(!cluster.server_command(&["sessions"]).finish().unwrap().text().contains("exclusive"));
+
+    drop((shared, own));
+    ann.unmount().unwrap();
+    cluster.stop_server().unwrap();
+    cluster.start_server().unwrap();
+    let user = |name: &str| list(&cluster, &["user", "list"]).into_iter().find(|user| user["name"] == name).unwrap();
+    let left = run::wait_for("ann's end", READY_BOUND, || Some(user("ann")).filter(|it| it["is_connected"] == false));
+    assert!(left.unwrap()["last_used"].is_string() && user("idle")["last_used"].is_null());
+    let at_terminal = r#"cd "$1"; script -qec 'kfs-server user list --data data' /dev/null"#;
+    let table = cluster.shell(at_terminal).arg(cluster.dir()).finish().unwrap().text();
+    assert!(table.lines().any(|line| line.starts_with("zoe ") && line.trim_end().ends_with(" now")), "{table}");
+    assert!(!cluster.server_command(&["user", "list"]).finish().unwrap().text().contains("LAST_USED"));
+}
+
+#[test]
+fn a_name_that_differs_only_in_case_gets_a_warning() {
+    let cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    let script = r#"cd "$1"; password='unstretched test password'
+        for name in alice Alice; do kfs-server user add $name --data data --password-file - <<<$password; done
+        printf "%s:$password\n" bob BOB carl | kfs-server user import - --data data"#;
+    let warnings = cluster.shell(script).arg(cluster.dir()).finish().unwrap().stderr;
+    let counts = ["Alice and alice are", "BOB and bob are", "different users"].map(|it| warnings.matches(it).count());
+    assert_eq!(counts, [1, 1, 2], "{warnings}");
+}
+
+#[test]
+fn a_server_starts_with_the_modes_of_a_kubernetes_volume() {
+    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    cluster.stop_server().unwrap();
+    let script = r#"cd "$1"; trap 'kill $server; wait; chmod 600 data/cluster.key' EXIT
+        refuses() { ! kfs-server run --data data 2>said || exit 1; grep "$1" said; }
+        chmod -R g+rwX data; find data -type d -exec chmod g+s {} +
+        group=$(stat -c %g data/cluster.key)
+        refuses KFS_TRUSTED_GROUP; KFS_TRUSTED_GROUP=$((group + 1)) refuses KFS_TRUSTED_GROUP
+        export KFS_TRUSTED_GROUP=$group
+        chmod o+r data/cluster.key; refuses 'chmod 600'; chmod o-r data/cluster.key
+        kfs-server run --data data & server=$!
+        kfs-server user list --data data --timeout 90s"#;
+    cluster.shell(script).arg(cluster.dir()).finish().unwrap();
+}
+
+#[test]
+fn an_interrupted_restore_runs_again_but_replaces_nothing_else() {
+    let cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    // `server.toml` is written last, so a killed restore leaves everything else at most.
+    let script = r#"cd "$1"; kfs-server backup old --data data
+        restore() { kfs-server restore old --data new; }
+        refuses() { ! restore 2>said || exit 1; grep "$1" said; test -s new/cluster.key; }
+        restore; refuses 'initialised already'
+        rm new/server.toml; touch new/notes; refuses 'not empty'; rm new/notes
+        { flock 9; refuses 'another restore'; } 9<new/restored
+        restore; kfs-server check --data new"#;
+    cluster.shell(script).arg(cluster.dir()).finish().unwrap();
+}

@@ -41,6 +41,18 @@ fn a_folder_is_shared_and_handed_over() {
     follow_as_user("share");
 }
 
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root for a mount namespace")]
+fn a_leaver_who_owns_a_share_is_removed() {
+    follow_as_user("leaver");
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root for a mount namespace")]
+fn the_archive_links_helpers_only_to_a_prefix_of_root() {
+    follow_as_user("archive");
+}
+
 /// Each guide gets a cluster of its own, because the guides name their users.
 fn follow_as_user(guide: &str) {
     follow(guide, &Cluster::start(&executable()).unwrap());

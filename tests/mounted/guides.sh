@@ -147,3 +147,40 @@ test_share_guide() {
     guide '^End'
     as bob shares | grep '^/Shared/alice/project  owner'
 }
+
+test_leaver_guide() {
+    log_in alice
+    for user in bob carl; do add_user $user $user; done
+    mkdir project && echo code >project/main.c
+    echo private | as bob put - /contract
+    as bob put -r project /project
+    as bob share /project carl --rw
+    as carl put -r project /theirs
+    as carl share /theirs bob
+    cp "$DATA/../recovery.key" kfs-recovery.key
+    open_page server/docs/maintenance.md -e "/^kfs-server /s|\$| --data $DATA|; /^kfs-server user remove/s|\$| --yes|"
+    guide leaver
+    [[ $(kfs cat /from-bob/contract) = private && $(kfs cat /from-bob/project/main.c) = code ]]
+    [[ $(as carl cat /Shared/bob/project/main.c) = code ]]
+    kfs shares | grep '^/Shared/bob/project  owner'
+    if as bob ls /; then exit 1; fi
+}
+
+test_archive_guide() {
+    mount -t tmpfs -o mode=755 tmpfs /sbin
+    mkdir -p archive/{bin,sbin,share} /mnt/{system,alice,open,group}
+    touch archive/{sbin/mount.kfs,share/notes}
+    cp /bin/true archive/bin/kfs
+    cp "$TOP/packaging/install-tree" archive/install
+    chown alice /mnt/alice
+    chmod 777 /mnt/open
+    chgrp alice /mnt/group && chmod 775 /mnt/group
+    ln -s alice/.local /mnt/link
+    for prefix in /mnt/{alice/.local,open/kfs,group/kfs,link}; do
+        sh archive/install --prefix $prefix 2>said
+        grep 'did not link' said
+        [[ -x $prefix/bin/kfs && ! -L /sbin/mount.kfs ]]
+    done
+    sh archive/install --prefix /mnt/system
+    [[ $(readlink /sbin/mount.kfs) = /mnt/system/bin/kfs ]]
+}

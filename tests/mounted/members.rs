@@ -155,3 +155,29 @@ fn a_locked_share_fails_only_itself_and_is_not_opened_if_excluded() {
     shell.command.current_dir(member.state.path());
     shell.env("KFS_PASSWORD_FILE", shared().password_file("lockedout")).finish().unwrap();
 }
+
+#[test]
+fn a_scripted_reset_renews_only_the_named_shares() {
+    let giver = User::new("scriptgiver");
+    shared().user_add("scripted").unwrap();
+    let body = r#"for dir in one two; do mkdir $dir; kfs share $dir scripted; kfs share $dir --transfer scripted; done >&2
+        kfs shares | grep /two | grep -oE '[0-9a-f-]{35}'"#;
+    let key = giver.run(body, &[]).trim().to_owned();
+    let reset = |args: &[&str]| args.iter().fold(reset_password("scripted"), |reset, arg| reset.arg(arg));
+    let opens =
+        |dir| shared().kfs("scripted", &["ls", &format!("/Shared/scriptgiver/{dir}")]).run().unwrap().code() == 0;
+
+    let typo = reset(&["--share", "/Shared/scriptgiver/typo"]).run().unwrap();
+    assert!(typo.code() == 1 && typo.stderr.contains("was not reset"), "{typo:?}");
+    assert!(opens("one"));
+    for (args, expected) in [
+        (&["--share", "/Shared/scriptgiver/one"][..], [true, false]),
+        (&["--share", &key], [false, true]),
+        (&["--no-shares"], [false, false]),
+        (&[], [true, true]),
+    ] {
+        let listed = reset(args).finish().unwrap().stderr;
+        assert!(listed.lines().any(|line| line.contains("/two") && line.ends_with(&key)), "{listed}");
+        assert_eq!(["one", "two"].map(opens), expected, "{args:?}");
+    }
+}

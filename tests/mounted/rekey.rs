@@ -61,7 +61,8 @@ fn a_cluster_replaces_its_key_under_a_running_mount() {
     assert!(cluster.start_server_at(standby).unwrap_err().to_string().contains("bootstrap"));
     run(
         &cluster,
-        "fails 'with this cluster key' kfs-server user list --data data-2 --timeout 2s
+        "mkdir keys; cp -p old/{cluster.key,recovery.pub} data-2/server.toml keys
+        for dir in data-2 keys; do fails 'rekey. has replaced it' kfs-server user list --data $dir --timeout 2s; done
         kfs-server restore old --data leaked 2>&1 | grep 'kfs-server rekey'; fails 'not empty' kfs-server run --data leaked
         kfs-server rekey --data data-2 --join data; kfs-server bootstrap --data data-2
         kfs-server backup unfinished --from old --data data; cmp {unfinished,data}/cluster.key

@@ -1,7 +1,7 @@
 //! Secrets in small text files: a title line with the format version, comments, and `name = value` lines.
 //!
 //! A file is created with mode 0600 and never overwritten. Reading fails if anyone but its owner has access,
-//! unless root has provided the file to this process.
+//! unless root has provided the file to this process, or `KFS_TRUSTED_GROUP` names the file's group.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -12,6 +12,9 @@ use zeroize::Zeroizing;
 /// The largest secret file that is read, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
+const GROUP_HINT: &str = ". If the file's group is meant to have access, as with Kubernetes' fsGroup, set \
+                          KFS_TRUSTED_GROUP to that group's number instead";
+
 /// Why a file with a secret cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
@@ -21,7 +24,8 @@ pub enum KeyFileError {
     Io { tried: &'static str, path: PathBuf, why: std::io::Error },
     #[error(
         "{path} can be read by others (mode {mode:04o}); run `chmod 600 {path}`, and replace the secret if it may \
-         have leaked (a cluster key with `kfs-server rekey`)"
+         have leaked (a cluster key with `kfs-server rekey`){}",
+        if mode & 0o007 == 0 { GROUP_HINT } else { "" }
     )]
     Readable { path: PathBuf, mode: u32 },
     #[error("{path} is not a {title}: {reason}")]
@@ -75,7 +79,8 @@ impl SecretFile {
             ErrorKind::FileTooLarge => self.malformed(path, error.to_string()),
             _ => io("read", error),
         })?;
-        if mode & 0o077 != 0 && !is_systemd_credential(path) && !is_provided_by_root(&meta) {
+        let forbidden = if is_trusted_group(meta.gid()) { 0o007 } else { 0o077 };
+        if mode & forbidden != 0 && !is_systemd_credential(path) && !is_provided_by_root(&meta) {
             return Err(KeyFileError::Readable { path: path.to_owned(), mode });
         }
         self.parse(path, &text)
@@ -116,6 +121,11 @@ impl SecretFile {
     fn malformed(&self, path: &Path, reason: String) -> KeyFileError {
         KeyFileError::Format { path: path.to_owned(), title: self.title, reason }
     }
+}
+
+/// Kubernetes gives a pod's `fsGroup` access to all files of its volumes at each start, so `chmod` does not last.
+fn is_trusted_group(gid: u32) -> bool {
+    std::env::var("KFS_TRUSTED_GROUP").is_ok_and(|trusted| trusted.parse() == Ok(gid))
 }
 
 /// systemd keeps credentials in a private directory of the service. There the ACL mask shows as group bits, although no

@@ -67,6 +67,7 @@ impl Clients {
         tree::settle_usage(txn);
         self.locks.end_locks(txn, &mut self.sessions, &mut self.queue, id);
 
+        crate::rows::note_use(txn, session.namespace);
         self.sessions.record_end(txn, id, session, results);
     }
 

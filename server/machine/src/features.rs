@@ -100,6 +100,8 @@ pub enum Feature {
     Overshoot,
     /// Every server can decode a request for the damaged files.
     DamageReports,
+    /// Each home records when its last session ended.
+    LastUse,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -137,7 +139,7 @@ impl Feature {
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
             Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
-            Self::Overshoot | Self::DamageReports => 7,
+            Self::Overshoot | Self::DamageReports | Self::LastUse => 7,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

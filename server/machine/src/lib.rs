@@ -62,7 +62,7 @@ pub use files::quotes_over;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
 pub use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
-pub use rows::{StoredUsage, add_usage, file_count};
+pub use rows::{StoredUsage, add_usage, file_count, find_path};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;
@@ -247,6 +247,11 @@ impl Machine {
     /// The user and device of each live session.
     pub fn callers(&self) -> impl Iterator<Item = Caller> + '_ {
         self.clients.sessions.live().keys().map(|id| self.clients.sessions.caller(*id))
+    }
+
+    /// The files with held or awaited locks.
+    pub fn locked_files(&self) -> impl Iterator<Item = (proto::Ino, &proto::locks::FileLocks)> {
+        self.clients.locks.files().iter().map(|(ino, file)| (*ino, &**file))
     }
 
     /// The keys of live and recently ended sessions, for tools that decrypt the log.

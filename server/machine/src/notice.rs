@@ -101,8 +101,12 @@ pub enum ReportRequest {
     Usage {
         after: Option<NamespaceId>,
     },
+    /// With `locks_after`, asks for the locked files above that inode instead. It is no variant, because that would stop
+    /// a server of 0.1.4.
     Sessions {
         after: Option<SessionId>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        locks_after: Option<proto::Ino>,
     },
     /// Servers before machine version 7 cannot decode this.
     Damage,

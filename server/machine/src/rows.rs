@@ -4,6 +4,7 @@
 
 mod dated_epochs;
 mod overlay;
+mod path;
 mod schema;
 mod shared;
 pub(super) mod shares;
@@ -13,6 +14,7 @@ mod users;
 
 pub use dated_epochs::dated_epoch;
 pub(super) use dated_epochs::{EpochJump, is_dated};
+pub use path::find_path;
 pub use schema::is_content_row;
 pub(super) use schema::{
     AuthorId, Begin, DirentRow, ExtentRow, INODES_SKIPPED_PER_EPOCH, InodeRow, Key, NamespaceRow, Timeline, ValueRow,
@@ -25,6 +27,7 @@ pub(super) use shared::Shared;
 pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
 pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
 pub(super) use transaction::{Allowance, ReplayContext, RequestContext, Results, Transaction, reserved_amount};
+pub(super) use usage::note_use;
 pub use usage::{StoredUsage, add_usage, file_count};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};

@@ -1,10 +1,10 @@
 //! Fetches the reports on users' storage and sessions.
 
 use super::{Admin, AdminError};
-use crate::report::{Report, SessionReport};
+use crate::report::{LockedFile, Report, SessionReport};
 use crate::unreadable::UnreadableFile;
 use kfs_machine::{AccountRecord, Feature, ReportRequest, StoredUsage};
-use proto::{NamespaceId, SessionId};
+use proto::{Ino, NamespaceId, SessionId};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
@@ -27,7 +27,13 @@ impl Admin {
     /// The live sessions. `None` if the active server is too old.
     pub(crate) async fn sessions(&mut self) -> Result<Option<BTreeMap<SessionId, SessionReport>>, AdminError> {
         let entries = |report| if let Report::Sessions(page) = report { Some(page) } else { None };
-        self.pages(|after| ReportRequest::Sessions { after }, entries).await
+        self.pages(|after| ReportRequest::Sessions { after, locks_after: None }, entries).await
+    }
+
+    /// The files with held or awaited locks. `None` if the active server is too old.
+    pub(crate) async fn locks(&mut self) -> Result<Option<BTreeMap<Ino, LockedFile>>, AdminError> {
+        let entries = |report| if let Report::Locks(page) = report { Some(page) } else { None };
+        self.pages(|after| ReportRequest::Sessions { after: None, locks_after: after.or(Some(Ino(0))) }, entries).await
     }
 
     /// The first files that the active server cannot read. Needs [`Feature::DamageReports`].

@@ -48,7 +48,7 @@ impl Admin {
         confirmed: &[String],
     ) -> Result<Option<String>> {
         let keeps_owner = !share.is_owner_removed && share.owner != *to;
-        self.send_keys(share, to, recovery, |fingerprints, keys| {
+        self.send_keys(share, to, recovery, |fingerprints, keys, _| {
             ensure!(
                 confirmed.is_empty() || is_confirmed(&keys.to, confirmed),
                 "the server's key for {to} does not match --fingerprint; check it with {to}"
@@ -61,9 +61,23 @@ impl Admin {
         .await
     }
 
+    /// The fingerprint of a share's key, as its members see it.
+    pub(crate) async fn share_fingerprint(&mut self, share: &ShareSummary, recovery: &KeyPair) -> Result<String> {
+        let keys = self.transfer_keys(share, &share.owner).await?;
+        Ok(secret(&keys, recovery, &self.fingerprints)?.fingerprint())
+    }
+
     /// Encrypts the keys of a received share to the pair that a password reset has just made, and to nothing else.
-    pub(crate) async fn renew_share(&mut self, share: &ShareSummary, new: &KeyPair, recovery: &KeyPair) -> Result<()> {
-        let check = |_: &Fingerprints, keys: &TransferKeys| {
+    /// They must have this `fingerprint`.
+    pub(crate) async fn renew_share(
+        &mut self,
+        share: &ShareSummary,
+        fingerprint: &str,
+        new: &KeyPair,
+        recovery: &KeyPair,
+    ) -> Result<()> {
+        let check = |_: &Fingerprints, keys: &TransferKeys, secret: &ShareSecret| {
+            ensure!(secret.fingerprint() == fingerprint, "the server has exchanged its key; it may be compromised");
             ensure!(
                 keys.to.public_key == new.public(),
                 "the server names another key than the one that this reset made"
@@ -79,25 +93,17 @@ impl Admin {
         share: &ShareSummary,
         to: &UserName,
         recovery: &KeyPair,
-        check: impl Fn(&Fingerprints, &TransferKeys) -> Result<Option<UserKey>>,
+        check: impl Fn(&Fingerprints, &TransferKeys, &ShareSecret) -> Result<Option<UserKey>>,
     ) -> Result<Option<String>> {
         self.expect_recovery(recovery)?;
         for _ in 0..TRIES {
-            let request = ShareRequest::Keys { share: share.namespace, to: to.clone() };
-            let ShareResponse::Keys(keys) = self.share_request(request).await?? else {
-                bail!(AdminError::WrongAnswer { tried: "read the share's keys".into() })
-            };
-            let path = [format!("/Shared/{}/", keys.share.owner).as_bytes(), keys.share.name.as_bytes()].concat();
-            ensure!(
-                (keys.share.namespace, &path, &keys.to.name) == (share.namespace, &share.path, to),
-                "the server replied for another share or user; it may be compromised"
-            );
+            let keys = self.transfer_keys(share, to).await?;
             if keys.share.transferred_to.is_none() && keys.to.home == keys.creator_home {
                 return Ok(None);
             }
             let secret = secret(&keys, recovery, &self.fingerprints)?;
             let (home, ..) = self.home_key("read the new owner's key", to, recovery).await?;
-            let previous = check(&self.fingerprints, &keys)?;
+            let previous = check(&self.fingerprints, &keys, &secret)?;
             let mut transfer = ShareTransfer::new(&secret, &keys.share, &keys.to, previous.as_ref())?;
             transfer.to.proof = Some(TransferProof::by_administrator(&keys.share, &secret, &home));
             match self.share_request(ShareRequest::Transfer(Box::new(transfer))).await? {
@@ -106,6 +112,19 @@ impl Admin {
             }
         }
         bail!(AccountRefusal::Conflict)
+    }
+
+    async fn transfer_keys(&mut self, share: &ShareSummary, to: &UserName) -> Result<Box<TransferKeys>> {
+        let request = ShareRequest::Keys { share: share.namespace, to: to.clone() };
+        let ShareResponse::Keys(keys) = self.share_request(request).await?? else {
+            bail!(AdminError::WrongAnswer { tried: "read the share's keys".into() })
+        };
+        let path = [format!("/Shared/{}/", keys.share.owner).as_bytes(), keys.share.name.as_bytes()].concat();
+        ensure!(
+            (keys.share.namespace, &path, &keys.to.name) == (share.namespace, &share.path, to),
+            "the server replied for another share or user; it may be compromised"
+        );
+        Ok(keys)
     }
 
     /// Deletes a share and waits until its sessions have ended. The server frees its files afterwards.

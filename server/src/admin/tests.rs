@@ -83,9 +83,12 @@ impl Fixture {
     async fn renew(&mut self, lie: impl FnOnce(&mut TransferKeys)) -> Vec<ShareTransfer> {
         let pair = self.reset("bob").await.unwrap();
         let mut keys = self.keys("bob").await;
+        let true_keys = self.keys("bob").await;
+        self.lies.lock().unwrap().keys = Some(true_keys);
+        let listed = self.admin.share_fingerprint(&summary("bob"), &self.recovery).await.unwrap();
         lie(&mut keys);
         self.lies.lock().unwrap().keys = Some(keys);
-        let _ = self.admin.renew_share(&summary("bob"), &pair, &self.recovery).await;
+        let _ = self.admin.renew_share(&summary("bob"), &listed, &pair, &self.recovery).await;
         std::mem::take(&mut self.lies.lock().unwrap().transfers)
     }
 
@@ -191,6 +194,7 @@ async fn a_reset_renews_only_the_listed_share() {
     let mut fixture = Fixture::new().await;
     assert_eq!(fixture.renew(|keys| keys.share.namespace.0 += 1).await, []);
     assert_eq!(fixture.renew(|keys| keys.share.name = Name::new(b"other").unwrap()).await, []);
+    assert_eq!(fixture.renew(|keys| keys.share.salt = [2; 32]).await, []);
 }
 
 #[kfs_macros::simulated_test]

@@ -7,17 +7,20 @@ use super::progress::Progress;
 use crate::data;
 use crate::disk::shared::TargetDisk;
 use crate::s3::{self, Bucket, Location};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use proto::ServerId;
 use proto::keys::ClusterKey;
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{Read, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const SUBDIRECTORIES: [&str; 2] = ["state", "packs"];
+/// The files of an unfinished restore. The marker is deleted last, so that an interrupted cleanup can be repeated.
+const FILES: [&str; 3] = ["cluster.key", "recovery.pub", data::RESTORED];
 const PARALLEL_UPLOADS: usize = 4;
 /// How long a restore waits for an unavailable bucket. It is long because giving up discards all uploads.
 pub(crate) const OUTAGE_LIMIT: Duration = Duration::from_secs(3600);
@@ -53,16 +56,49 @@ impl Restore<'_> {
 
     /// Creates the data directory and calls `write` to store the keys, state and packs. A failure leaves it empty.
     pub fn run(&self, write: impl FnOnce(Option<&Arc<Bucket>>) -> Result<()>) -> Result<()> {
+        self.discard_interrupted()?;
         data::make_empty(self.data)?;
         // Of two concurrent restores only one gets past this, so neither cleans up the other's files.
         let marker = self.data.join(data::RESTORED);
-        File::create_new(&marker).with_context(|| format!("cannot create {marker:?}"))?;
+        let marker = File::create_new(&marker).with_context(|| format!("cannot create {marker:?}"))?;
+        self.lock(&marker)?;
+        // A restore that finds the marker first takes it for a leftover.
+        ensure!(marker.metadata()?.nlink() > 0, "another restore is writing to {:?}", self.data);
         let mut bucket = None;
-        self.fill(&mut bucket, write).inspect_err(|_| self.clean_up(bucket.as_deref()))
+        self.fill(&marker, &mut bucket, write).inspect_err(|_| self.clean_up(bucket.as_deref()))
+    }
+
+    /// Deletes what a killed restore has left, unless the directory holds anything else.
+    fn discard_interrupted(&self) -> Result<()> {
+        let Ok(mut marker) = File::options().read(true).write(true).open(self.data.join(data::RESTORED)) else {
+            return Ok(());
+        };
+        self.lock(&marker)?;
+        let expected = [&FILES[..], &SUBDIRECTORIES, &["lost+found"]].concat();
+        let is_leftover = |entry: fs::DirEntry| expected.iter().any(|name| entry.file_name() == *name);
+        if marker.metadata()?.nlink() == 0 || !fs::read_dir(self.data)?.all(|entry| entry.is_ok_and(is_leftover)) {
+            return Ok(());
+        }
+        let mut bucket = String::new();
+        marker.read_to_string(&mut bucket)?;
+        if !bucket.is_empty() {
+            tracing::warn!("an interrupted restore has left a partial copy in {bucket}; delete that prefix yourself");
+        }
+        self.clean_up(None);
+        Ok(())
+    }
+
+    /// The lock on the marker tells a running restore from a killed one.
+    fn lock(&self, marker: &File) -> Result<()> {
+        match marker.try_lock() {
+            Err(TryLockError::WouldBlock) => bail!("another restore is writing to {:?}; wait for it", self.data),
+            result => result.with_context(|| format!("cannot lock {:?}", self.data)),
+        }
     }
 
     fn fill(
         &self,
+        mut marker: &File,
         bucket: &mut Option<Arc<Bucket>>,
         write: impl FnOnce(Option<&Arc<Bucket>>) -> Result<()>,
     ) -> Result<()> {
@@ -70,6 +106,7 @@ impl Restore<'_> {
         *bucket = self.objects.map(|location| data::create_bucket_prefix(location, server)).transpose()?.map(Arc::new);
         if let Some(bucket) = bucket {
             bucket.retry_for(OUTAGE_LIMIT);
+            write!(marker, "{bucket}")?;
         }
         for path in SUBDIRECTORIES.map(|name| self.data.join(name)) {
             DirBuilder::new().mode(0o700).create(&path).with_context(|| format!("cannot create {path:?}"))?;
@@ -98,11 +135,12 @@ impl Restore<'_> {
 
     fn clean_up(&self, bucket: Option<&Bucket>) {
         // Some of these do not exist yet. The next restore reports any that remain.
-        for name in ["server.toml", "cluster.key", "recovery.pub", data::RESTORED] {
-            let _ = fs::remove_file(self.data.join(name));
-        }
+        let _ = fs::remove_file(self.data.join("server.toml"));
         for name in SUBDIRECTORIES {
             let _ = fs::remove_dir_all(self.data.join(name));
+        }
+        for name in FILES {
+            let _ = fs::remove_file(self.data.join(name));
         }
         if let Some(bucket) = bucket
             && let Err(error) = s3::block_on(delete_all(bucket))

@@ -1,5 +1,7 @@
-//! Chooses a user's default uid and gid from the local account of the same name, if there is one.
+//! Chooses a new user's default uid and gid from the local account of the same name, and warns of similar names.
 
+use crate::admin::Admin;
+use proto::errln;
 use proto::message::UserName;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -36,6 +38,22 @@ impl Accounts {
         let own = || (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
         let (uid, gid) = self.found.get(name.as_str()).copied().unwrap_or_else(own);
         (self.given.0.unwrap_or(uid), self.given.1.unwrap_or(gid))
+    }
+}
+
+/// Warns if one of the `added` names differs from another user's only in case. A failure is ignored, because the users
+/// exist by now.
+pub(super) async fn warn_of_similar_names<'a>(admin: &mut Admin, added: impl IntoIterator<Item = &'a str>) {
+    let mut spellings = BTreeMap::from_iter(added.into_iter().map(|name| (name.to_lowercase(), Vec::new())));
+    for user in admin.user_list().await.unwrap_or_default() {
+        spellings.entry(user.name.as_str().to_lowercase()).and_modify(|names| names.push(user.name.to_string()));
+    }
+    for names in spellings.values().filter(|names| names.len() > 1) {
+        errln!(
+            "kfs-server: warning: {} are different users, so a folder can be shared with the wrong one; if that is a \
+             mistake, remove the new one with `kfs-server user remove`",
+            names.join(" and ")
+        );
     }
 }
 

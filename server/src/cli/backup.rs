@@ -242,7 +242,7 @@ pub(super) fn begin_epoch_if_restored(setting: &Setting, machine_version: u32) -
     }
     ensure!(
         setting.data.join("server.toml").exists(),
-        "the restore to {:?} is incomplete; empty that directory and restore again",
+        "the restore to {:?} is incomplete; run `kfs-server restore` again",
         setting.data
     );
     topics::ensure(&setting.kafka)?;

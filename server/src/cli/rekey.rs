@@ -1,15 +1,16 @@
-//! `kfs-server rekey`, and the start of a server whose rekey was interrupted.
+//! `kfs-server rekey`, the start of a server whose rekey was interrupted, and commands that still have the old key.
 
 use super::backup::{begin_epoch_if_restored, shell_word};
 use super::{Cluster, Setting, servers, start};
-use crate::data::{self, DataDir, Identity};
+use crate::admin::{self, AdminError};
+use crate::data::{self, DataDir, DataError, Identity};
 use crate::run::rekey::{Intent, replace_key};
 use crate::{NewLog, ServerConfig};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use kfs_machine::MACHINE_VERSION;
 use proto::log::Log;
 use proto::log::kafka::KafkaLog;
-use proto::outln;
+use proto::{errln, outln};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -36,14 +37,19 @@ pub(super) fn run(args: &Args) -> Result<()> {
         "a server of this cluster is active; stop all servers first (`kfs-server status` lists them)"
     );
     replace(&setting, Intent::Replace)?;
-    Ok(outln!(
+    outln!(
         "replaced the cluster key of {dir}\n\
          next: kfs-server run --data {dir}\n\
          then, on every other server: kfs-server rekey --join KEYS; kfs-server bootstrap\n\
          then make a backup, and have all users change their passwords and log their devices in again, because \
          earlier backups still hold the old ones",
         dir = shell_word(&setting.data)
-    )?)
+    )?;
+    errln!(
+        "kfs-server: warning: all file locks are lost. Earlier backups also let their holders guess new passwords, so \
+         use long random ones"
+    );
+    Ok(())
 }
 
 pub(super) fn finish_if_interrupted(setting: &Setting) -> Result<()> {
@@ -55,6 +61,28 @@ pub(super) fn finish_if_interrupted(setting: &Setting) -> Result<()> {
         false => tracing::warn!("an interrupted rekey has not replaced the cluster key; run `kfs-server rekey` again"),
     }
     Ok(())
+}
+
+/// Replaces the error of a command that has found no server, if the cause is an outdated key. Any writer of the topics
+/// can fake that, so it is checked only after a failure.
+pub(super) async fn explain_silence(
+    error: anyhow::Error,
+    setting: &Setting,
+    identity: &Identity,
+    log: &dyn Log,
+) -> anyhow::Error {
+    let is_silence = matches!(error.downcast_ref(), Some(AdminError::NoServer { .. }))
+        || matches!(error.downcast_ref(), Some(DataError::NoEpoch { .. }));
+    let check = tokio::time::timeout(setting.kafka.timeout, admin::has_later_key(&identity.cluster_key, log));
+    if !is_silence || !matches!(check.await, Ok(Ok(true))) {
+        return error;
+    }
+    anyhow!(
+        "no kfs-server replies with this cluster key, and the topics are in use under another. If `kfs-server rekey` has \
+         replaced it, copy cluster.key, recovery.pub and server.toml from a running server to {} again; on a server, \
+         run `kfs-server rekey --join` instead. Otherwise check --brokers and --prefix",
+        shell_word(&setting.data)
+    )
 }
 
 fn replace(setting: &Setting, intent: Intent) -> Result<bool> {

@@ -1,14 +1,14 @@
 //! `kfs-server share list`, `transfer` and `delete`.
 
-use super::remove::{confirm, confirm_erasure, is_interactive};
+use super::remove::{confirm_erasure, is_interactive};
 use super::{Cluster, Setting, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_machine::ShareSummary;
 use proto::keys::KeyPair;
 use proto::message::UserName;
+use proto::outln;
 use proto::print::escape_controls;
-use proto::{errln, outln};
 use serde_json::json;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -82,35 +82,6 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-/// Lists the shares that were transferred to `user`, before a password reset gives the user's new key pair their keys.
-/// Only the server says which these are, so an administrator at a terminal must agree.
-pub(super) fn choose_renewals(setting: &Setting, user: &UserName, yes: bool) -> Result<Vec<ShareSummary>> {
-    let mut shares = connected(setting, async |mut admin| admin.shares_of(user).await)?.unwrap_or_default();
-    shares.retain(|share| share.is_transferred);
-    if shares.is_empty() {
-        return Ok(shares);
-    }
-    errln!("kfs-server: the server says that these shares were transferred to {user}, who needs their keys again:");
-    shares.iter().for_each(|share| errln!("  {}", describe(share)));
-    let question = format!("The password is reset either way. Give {user} the keys to all files of these shares?");
-    if !yes && is_interactive() && !confirm(&question)? {
-        errln!("kfs-server: {user} cannot open them until you run `kfs-server share transfer` for each");
-        shares.clear();
-    }
-    Ok(shares)
-}
-
-pub(super) async fn renew_keys(admin: &mut Admin, shares: &[ShareSummary], new: &KeyPair, recovery: &KeyPair) {
-    for share in shares {
-        if let Err(error) = admin.renew_share(share, new, recovery).await {
-            errln!(
-                "kfs-server: warning: cannot renew the keys of {}: {error:#}; repeat `kfs-server share transfer`",
-                path_of(share)
-            );
-        }
-    }
-}
-
 pub(super) fn describe(share: &ShareSummary) -> String {
     format!("{} ({} bytes; members: {})", path_of(share), share.used.bytes, members_of(share))
 }
@@ -149,9 +120,8 @@ fn delete(setting: &Setting, wanted: &Path, yes: bool) -> Result<()> {
 
 async fn find(admin: &mut Admin, wanted: &Path) -> Result<ShareSummary> {
     let number = wanted.to_str().and_then(|text| text.parse::<u32>().ok());
-    let path = Path::new("/Shared").join(wanted);
     let mut shares = admin.shares().await?;
-    shares.retain(|share| number == Some(share.namespace.0) || Path::new(OsStr::from_bytes(&share.path)) == path);
+    shares.retain(|share| number == Some(share.namespace.0) || has_path(share, wanted));
     match shares.len() {
         0 => bail!("there is no share {wanted:?}; see `kfs-server share list`"),
         1 => Ok(shares.remove(0)),
@@ -159,7 +129,11 @@ async fn find(admin: &mut Admin, wanted: &Path) -> Result<ShareSummary> {
     }
 }
 
-fn path_of(share: &ShareSummary) -> String {
+pub(super) fn has_path(share: &ShareSummary, wanted: &Path) -> bool {
+    Path::new(OsStr::from_bytes(&share.path)) == Path::new("/Shared").join(wanted)
+}
+
+pub(super) fn path_of(share: &ShareSummary) -> String {
     escape_controls(&String::from_utf8_lossy(&share.path))
 }
 

@@ -13,6 +13,7 @@ mod durability;
 mod failover;
 mod fitness;
 mod history;
+mod lock_report;
 mod mirrors;
 mod opening;
 pub(super) mod progress;

@@ -2,9 +2,11 @@
 
 use super::schema::{Key, NamespaceRow, Timeline, decode, prefix_end, table, timeline_key};
 use super::shares::{key, kind};
+use super::transaction::Transaction;
+use crate::features::Feature;
 use crate::kv::Kv;
-use proto::NamespaceId;
 use proto::message::{Quota, Snapshot};
+use proto::{NamespaceId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,6 +22,12 @@ pub struct StoredUsage {
     /// Expired history that only snapshots keep.
     pub snapshot_bytes: u64,
     pub quota: Quota,
+    /// When the user's last session ended.
+    #[serde(default)]
+    pub last_used: Option<Time>,
+    /// Only the apply loop sets this.
+    #[serde(default)]
+    pub is_connected: bool,
 }
 
 impl StoredUsage {
@@ -41,6 +49,7 @@ pub fn add_usage(kv: &mut dyn Kv, by_home: &mut BTreeMap<NamespaceId, StoredUsag
         if !namespace.is_share() && row.quota_decision.is_some() {
             usage.quota = row.quota;
         }
+        usage.last_used = usage.last_used.max(kv.get(&last_use_key(namespace)).map(|row| decode(&row)));
         let snapshots = Key::new(table::SNAPSHOT).u32(namespace.0).done();
         kv.scan(&snapshots, &prefix_end(&snapshots), &mut |_, row| {
             // A restore's hold is a snapshot without a name.
@@ -48,6 +57,18 @@ pub fn add_usage(kv: &mut dyn Kv, by_home: &mut BTreeMap<NamespaceId, StoredUsag
             true
         });
     }
+}
+
+/// Records the end of a session. Those in shares do not count, because each client also has one in its home.
+pub fn note_use(txn: &mut Transaction, namespace: NamespaceId) {
+    if txn.ctx.has(Feature::LastUse) && !namespace.is_share() {
+        let time = txn.ctx.time;
+        txn.rows.put(&last_use_key(namespace), &time);
+    }
+}
+
+fn last_use_key(home: NamespaceId) -> Vec<u8> {
+    Key::new(table::META).bytes(b"last use").u32(home.0).done()
 }
 
 /// The partition's files, directories and symlinks.

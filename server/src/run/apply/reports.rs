@@ -18,10 +18,13 @@ impl Apply {
         match *request {
             ReportRequest::Damage => Report::Damage(self.packs.damaged_files()),
             ReportRequest::Usage { after } => {
-                let homes = self.usage_by_home().into_iter().filter(|(home, _)| Some(*home) > after);
+                let mut by_home = self.usage_by_home();
+                self.add_activity(&mut by_home);
+                let homes = by_home.into_iter().filter(|(home, _)| Some(*home) > after);
                 Report::Usage(homes.take(PAGE_ENTRIES).collect())
             }
-            ReportRequest::Sessions { after } => {
+            ReportRequest::Sessions { locks_after: Some(after), .. } => Report::Locks(self.locked_files(after)),
+            ReportRequest::Sessions { after, .. } => {
                 let callers =
                     self.partitions.iter().flat_map(|at| at.machine.callers().map(|caller| (at.number, caller)));
                 let later = callers.filter(|(_, caller)| Some(caller.session) > after);
@@ -43,6 +46,19 @@ impl Apply {
         let mut by_home = BTreeMap::new();
         self.partitions.iter_mut().for_each(|at| kfs_machine::add_usage(&mut at.store, &mut by_home));
         by_home
+    }
+
+    /// Adds the live sessions, and the devices' logins, which also cover the time before machine version 7.
+    fn add_activity(&mut self, by_home: &mut BTreeMap<NamespaceId, StoredUsage>) {
+        for caller in self.partitions.iter().flat_map(|at| at.machine.callers()) {
+            by_home.entry(caller.home).or_default().is_connected = true;
+        }
+        let users = &mut self.partitions[0].store;
+        for (home, name) in kfs_machine::check::files::owners(users) {
+            let devices = kfs_machine::user(users, &name).map(|user| user.devices(users)).unwrap_or_default();
+            let usage = by_home.entry(home).or_default();
+            usage.last_used = usage.last_used.max(devices.iter().filter_map(|device| device.last_login).max());
+        }
     }
 
     fn describe(
