@@ -138,6 +138,9 @@ fn saves_during_a_restart_are_reported_and_do_not_block_a_mount() {
     let mount = shared().mount_at("strays", "", &dir).unwrap();
     // The next mount reports what this one has found.
     run::wait_for("the status", READY_BOUND, || status(&dir).contains("LOSS").then_some(())).unwrap();
+    mount.kill().unwrap();
+    let mount = shared().mount_at("strays", "", &dir).unwrap();
+    assert!(status(&dir).contains("LOSS"), "the kill has erased the loss");
     mount.unmount().unwrap();
     shared().user_add("strays-other").unwrap();
     let other = shared().mount_at("strays-other", "", &dir).unwrap();

@@ -20,7 +20,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -40,6 +40,8 @@ pub struct LossFinder {
     remote_root: PathBuf,
     /// Locked during a scan.
     strays: Mutex<Option<Strays>>,
+    /// Whether this mount has written its copy of the unreported losses.
+    has_copy: std::sync::Mutex<bool>,
 }
 
 /// The files below the mountpoint.
@@ -54,10 +56,13 @@ pub struct Strays {
 impl LossFinder {
     /// Scans periodically, for as long as the runtime runs.
     pub fn start(volumes: Arc<Volumes>, mountpoint: &Path, remote_root: PathBuf, strays: Option<Strays>) -> Arc<Self> {
-        let finder = Arc::new(Self { volumes, mountpoint: mountpoint.to_owned(), remote_root, strays: strays.into() });
+        let mountpoint = mountpoint.to_owned();
+        let finder = Arc::new(Self { volumes, mountpoint, remote_root, strays: strays.into(), has_copy: false.into() });
+        finder.take_note(&finder.copy()).lines().for_each(|what| finder.volumes.root().note_loss(what));
         let scanning = finder.clone();
         tokio::spawn(async move {
             loop {
+                scanning.update_copy();
                 // The mount itself reports an outage.
                 let _ = scanning.scan().await;
                 tokio::time::sleep(SCAN_INTERVAL).await;
@@ -84,31 +89,59 @@ impl LossFinder {
 
     /// The latest losses of the root and the open shares.
     pub fn all(&self) -> Vec<String> {
+        // A loss that the user has seen must not wait for the next scan to survive a kill.
+        self.update_copy();
         self.of_each_volume(|fs| fs.losses().described())
     }
 
     /// The losses since the last call.
     pub fn take_unreported(&self) -> Vec<String> {
-        self.of_each_volume(|fs| fs.losses().take_unreported())
+        let losses = self.of_each_volume(|fs| fs.losses().take_unreported());
+        self.update_copy();
+        losses
+    }
+
+    /// Keeps the unreported losses in a file, which the next mount reads if this one is killed.
+    fn update_copy(&self) {
+        let mut has_copy = self.has_copy.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = as_lines(self.of_each_volume(|fs| fs.losses().unreported()));
+        if !lines.is_empty() {
+            self.write_note(&self.copy(), &lines);
+        } else if *has_copy {
+            self.take_note(&self.copy());
+        }
+        *has_copy = !lines.is_empty();
     }
 
     /// Leaves the unreported losses to this user's next mount of the directory, which may be running already.
     pub fn hand_over(&self) {
-        let lines = String::from_iter(self.take_unreported().iter().map(|what| format!("{what}\n")));
-        let write = |path: PathBuf| {
-            let unfinished = path.with_extension(std::process::id().to_string());
-            fs::write(&unfinished, self.take_left() + &lines).and_then(|()| fs::rename(unfinished, path))
-        };
+        let lines = as_lines(self.take_unreported());
         if !lines.is_empty() {
-            // The log has them in any case.
-            let _ = note_file(&self.mountpoint, &self.note()).and_then(write);
+            self.write_note(&self.note(), &(self.take_left() + &lines));
         }
     }
 
     fn take_left(&self) -> String {
+        self.take_note(UNNAMED_NOTE) + &self.take_note(&self.note())
+    }
+
+    fn write_note(&self, note: &str, lines: &str) {
+        let write = |path: PathBuf| {
+            let unfinished = path.with_extension(std::process::id().to_string());
+            fs::write(&unfinished, lines).and_then(|()| fs::rename(unfinished, path))
+        };
+        // The log has them in any case.
+        let _ = note_file(&self.mountpoint, note).and_then(write);
+    }
+
+    fn take_note(&self, note: &str) -> String {
         let take = |path| fs::read_to_string(&path).and_then(|lines| fs::remove_file(path).map(|()| lines));
-        let notes = [UNNAMED_NOTE.to_owned(), self.note()];
-        notes.iter().filter_map(|note| note_file(&self.mountpoint, note).and_then(take).ok()).collect()
+        note_file(&self.mountpoint, note).and_then(take).unwrap_or_default()
+    }
+
+    /// The note that [`Self::update_copy`] writes.
+    fn copy(&self) -> String {
+        format!("unreported-{}", self.note())
     }
 
     /// Losses name the user's files, so another login must not get them.
@@ -185,6 +218,10 @@ impl Strays {
         self.hidden.extend(hidden);
         lines.into_iter().flatten().collect()
     }
+}
+
+fn as_lines(losses: Vec<String>) -> String {
+    losses.into_iter().map(|what| what + "\n").collect()
 }
 
 fn interrupted(file: &str) -> String {

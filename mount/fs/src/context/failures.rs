@@ -140,6 +140,12 @@ impl Losses {
         self.notes().iter().map(|note| note.what.clone()).collect()
     }
 
+    /// What [`Self::take_unreported`] would return.
+    #[doc(hidden)]
+    pub fn unreported(&self) -> Vec<String> {
+        self.notes().iter().filter(|note| !note.is_reported).map(|note| note.what.clone()).collect()
+    }
+
     /// Those of [`Self::described`] that are new since the last call.
     pub fn take_unreported(&self) -> Vec<String> {
         // Each failure has a note too.
