@@ -135,7 +135,7 @@ pub enum LogError {
 
 /// Callers retry a failing login or partition like an outage, but its message must not say that all brokers are down.
 fn outage_summary(reason: &str) -> &'static str {
-    if reason.starts_with(kafka::faults::SUBJECT) || reason.starts_with("broker ") {
+    if reason.starts_with(kafka::FAULT_SUBJECT) || reason.starts_with("broker ") {
         "Kafka is degraded"
     } else if [
         "token_command ",

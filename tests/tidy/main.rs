@@ -186,6 +186,8 @@ struct Source {
     path: String,
     /// The child of the parent module that the file belongs to.
     module: String,
+    /// The path of the parent module, such as `crate::` or `crate::log::`.
+    parent: String,
     /// How many `super::` lead from the file to the parent module.
     depth: usize,
     /// The text without comments and unit tests.
@@ -194,12 +196,14 @@ struct Source {
 
 impl Source {
     fn all_in(directory: &str) -> Vec<Source> {
+        let parent = format!("crate::{}", directory.split_once("src/").unwrap_or_default().1.replace('/', "::"));
         let source = |path: String| {
             let parts: Vec<&str> = path.strip_prefix(directory)?.strip_suffix(".rs")?.split('/').collect();
             let text = text(&path)
                 .filter(|_| parts != ["lib"] && !parts.contains(&"tests") && !path.contains("sync/src/simulation"))?;
             let lines: Vec<&str> = text.lines().take_while(|line| *line != "mod tests {").map(code).collect();
-            Some(Source { module: parts[0].to_owned(), depth: parts.len(), code: lines.join("\n"), path })
+            let module = parts[0].to_owned();
+            Some(Source { module, parent: parent.clone(), depth: parts.len(), code: lines.join("\n"), path })
         };
         let sources: Vec<Source> = rust_files().into_iter().filter_map(source).collect();
         assert!(!sources.is_empty(), "{directory} has moved; update this test");
@@ -208,8 +212,8 @@ impl Source {
 
     /// The items of the parent module that the file names.
     fn imports(&self) -> BTreeSet<String> {
-        let code = self.code.replace(&"super::".repeat(self.depth), "crate::");
-        code.split("crate::").skip(1).flat_map(first_segments).filter(|name| *name != self.module).collect()
+        let code = self.code.replace(&"super::".repeat(self.depth), &self.parent);
+        code.split(&self.parent).skip(1).flat_map(first_segments).filter(|name| *name != self.module).collect()
     }
 }
 
@@ -233,8 +237,18 @@ fn first_segments(text: &str) -> Vec<String> {
 #[test]
 fn the_import_scanner_finds_absolute_relative_and_grouped_paths() {
     let code = "use crate::{a::{x, y}, b}; use super::super::c::Z; use super::sibling; crate::d::f(crate::own::G);";
-    let source = Source { path: String::new(), module: "own".to_owned(), depth: 2, code: code.to_owned() };
-    assert_eq!(Vec::from_iter(source.imports()), ["a", "b", "c", "d"]);
+    let imports = |parent: &str| {
+        let source = Source {
+            path: String::new(),
+            module: "own".to_owned(),
+            parent: parent.to_owned(),
+            depth: 2,
+            code: code.to_owned(),
+        };
+        Vec::from_iter(source.imports())
+    };
+    assert_eq!(imports("crate::"), ["a", "b", "c", "d"]);
+    assert_eq!(imports("crate::d::"), ["c", "f"]);
 }
 
 #[test]
@@ -309,6 +323,28 @@ const SERVER_LAYERS: &str = "text data_error counters traffic backup_age stale s
 #[test]
 fn the_server_uses_only_lower_layers() {
     assert_layers("server/src/", &Vec::from_iter(SERVER_LAYERS.split_whitespace()));
+}
+
+/// The modules of `proto/src/log/kafka`. Each may use those before it.
+const KAFKA_LAYERS: [&str; 6] = [
+    // Settings
+    "settings baseline properties script policy acl",
+    // Logins
+    "command msk token tls",
+    // Sockets
+    "incidents sockets budget client warm_up native",
+    // The view
+    "diagnosis view faults link cluster query",
+    // Producers and readers
+    "supervisor pool produce producer stalled reader adapter",
+    // Administration
+    "inspect audit topics publisher doctor",
+];
+
+#[test]
+fn the_kafka_adapter_uses_only_lower_layers() {
+    assert_layers("proto/src/log/kafka/", &Vec::from_iter(KAFKA_LAYERS.iter().flat_map(|layer| layer.split(' '))));
+    assert_layers("proto/src/log/connection/", &["backoff", "lag", "sample", "growth", "fetch_size"]);
 }
 
 fn assert_layers(directory: &str, layers: &[&str]) {

@@ -11,12 +11,14 @@ mod backoff;
 mod fetch_size;
 pub(super) mod growth;
 mod lag;
+mod sample;
 #[cfg(test)]
 mod tests;
 
 pub use backoff::Backoff;
 pub(super) use fetch_size::FetchSize;
 pub use lag::Lag;
+pub(super) use sample::{Sample, TRANSFER_BYTES, Traffic};
 
 use fetch_size::FetchSizer;
 use std::time::Duration;
@@ -39,8 +41,6 @@ const ACTIVITY_LIMIT: Duration = Duration::from_secs(90);
 /// A healthy client succeeds more often than this.
 const DISRUPTED_AFTER: Duration = Duration::from_secs(7);
 const BACKOFF_RESET: Duration = Duration::from_secs(120);
-/// Fewer bytes in a sample may be only polls and metadata.
-pub(super) const TRANSFER_BYTES: u64 = 8 << 10;
 
 /// How long after a disruption a live session may still be waiting for its delayed replies.
 const SETTLE_TIME: Duration = Duration::from_secs(6);
@@ -51,36 +51,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(6);
 /// ignores old sessions. `since_disruption` is from [`super::Log::link_status`].
 pub fn may_replace_silent_session(since_disruption: Option<Duration>, deferred_for: Duration) -> bool {
     since_disruption.is_none_or(|since| since >= SETTLE_TIME) || deferred_for >= ACTIVITY_LIMIT
-}
-
-/// A client's sockets now, and their traffic since the previous sample.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Traffic {
-    /// Connections on which a broker has replied.
-    pub ready: usize,
-    /// Connections that await their first reply.
-    pub pending: usize,
-    /// A connection has got its first reply.
-    pub has_connected: bool,
-    pub received_bytes: u64,
-    pub sent_bytes: u64,
-}
-
-/// A client's activity since the previous sample.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Sample {
-    pub elapsed: Duration,
-    pub traffic: Traffic,
-    /// The client needs nothing from Kafka.
-    pub is_idle: bool,
-    /// A record was read or stored, or a query was answered.
-    pub has_succeeded: bool,
-    /// A replacement would drop records that still have time to be stored.
-    pub holds_records: bool,
-    /// The size of the records read. `None` unless the client is fetching.
-    pub fetched_bytes: Option<u64>,
-    /// The delay that a Kafka quota currently imposes.
-    pub throttle: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

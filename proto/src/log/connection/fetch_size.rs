@@ -3,7 +3,7 @@
 //! librdkafka's timeout covers a whole fetch, even while bytes arrive, so it would repeat an oversized fetch for ever.
 //! A change of size needs a new consumer. There are therefore only two sizes, with a wide margin between their rules.
 
-use super::{Sample, TRANSFER_BYTES};
+use super::sample::{Sample, TRANSFER_BYTES};
 use std::time::Duration;
 
 /// A fetch that is still arriving after this time is too large.

@@ -3,7 +3,7 @@
 //! A broker's socket buffers let one connection move only about one buffer per round trip. Connections are added while
 //! each of them keeps that pace, and closed once the peak rate no longer needs them.
 
-use super::Backoff;
+use super::backoff::Backoff;
 use std::time::Duration;
 
 /// The limit on a process's connections to one broker.

@@ -1,7 +1,7 @@
 //! The least-privilege ACLs of servers and clients, and the commands that grant them.
 
-use super::KafkaSettings;
 use super::script::{quote, tool};
+use super::settings::KafkaSettings;
 use crate::log::{LogError, Topic};
 use std::fmt;
 

@@ -1,16 +1,14 @@
 //! Compares the topics' settings with what kfs needs.
 
 use super::inspect::{Inspector, TopicState};
-use super::policy::{self, DAY_MS, MINUTE_MS};
-use super::{KafkaSettings, script};
-use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
+use super::policy::{self, DAY_MS, MIN_MESSAGE_BYTES, MINUTE_MS};
+use super::script;
+use super::settings::KafkaSettings;
+use crate::log::{LogError, Topic};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
-
-/// The largest batch that kfs sends, with Kafka's framing.
-pub(super) const MIN_MESSAGE_BYTES: i64 = MAX_RECORD_BYTES as i64 + 1024;
 
 /// A topic setting that is not as kfs needs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

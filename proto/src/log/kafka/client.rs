@@ -1,11 +1,11 @@
 //! The properties, logging and error tracking that all librdkafka clients share.
 
+use super::budget::Permit;
 use super::incidents::Throttling;
-use super::pool::Permit;
+use super::settings::KafkaSettings;
 use super::sockets::Sockets;
-use super::{Cluster, KafkaSettings, msk, native, properties, tls, token};
+use super::{msk, properties, tls, token};
 use crate::log::LogError;
-use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -50,7 +50,7 @@ pub(super) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed:
     // rdkafka would take the level from the `log` crate, which kfs does not configure.
     let debugging = settings.properties.contains_key("debug");
     config.set_log_level(if debugging { RDKafkaLogLevel::Debug } else { RDKafkaLogLevel::Info });
-    properties::set_defaults(&mut config, settings);
+    set_defaults(&mut config, settings);
     for (key, value) in COMMON.iter().chain(defaults) {
         config.set(*key, *value);
     }
@@ -66,20 +66,16 @@ pub(super) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed:
     config
 }
 
-/// [`config`] for a long-lived client. A connection in the broker's queue is subject to both timeouts.
-pub(super) fn supervised_config(
-    settings: &KafkaSettings,
-    defaults: &[(&str, &str)],
-    fixed: &[(&str, &str)],
-) -> ClientConfig {
-    let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
-    let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
-    let mut config = config(settings, &[&setup, defaults].concat(), fixed);
-    // librdkafka would bootstrap beside each reconnection, and so double the connections to an overloaded broker.
-    if native::can_track_sockets(&config) && config.get("metadata.recovery.strategy").is_none() {
-        config.set("metadata.recovery.strategy", "none");
+/// Defaults for the client id and SASL.
+fn set_defaults(config: &mut ClientConfig, settings: &KafkaSettings) {
+    config.set("client.id", settings.client_id(false));
+    // librdkafka's kinit command fails without a keytab. The user's ticket cache needs no kinit.
+    if ["sasl.kerberos.keytab", "sasl.kerberos.kinit.cmd"].iter().all(|key| settings.property(key).is_none()) {
+        config.set("sasl.kerberos.min.time.before.relogin", "0");
     }
-    config
+    if let Some(source) = token::Source::of(settings) {
+        config.set("sasl.oauthbearer.config", token::callback_argument(&source));
+    }
 }
 
 /// Creates a client. The error names an invalid property.
@@ -100,6 +96,17 @@ where
     })
 }
 
+/// Validates a property with librdkafka. The error omits the value, which may be secret.
+pub(crate) fn check_property(property: &str, value: &str) -> Result<(), String> {
+    let mut config = ClientConfig::new();
+    config.set(property, value);
+    match config.create_native_config() {
+        Ok(_) => Ok(()),
+        Err(KafkaError::ClientConfig(_, description, ..)) => Err(with_feature_hint(description)),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 /// Adds the fix to librdkafka's complaint about a login mechanism or cipher that this build lacks.
 pub(super) fn with_feature_hint(reason: String) -> String {
     let features = [("No provider for SASL mechanism GSSAPI", "kerberos"), ("OIDC depends on libcurl", "oidc")];
@@ -110,15 +117,6 @@ pub(super) fn with_feature_hint(reason: String) -> String {
         None if reason.contains("RC2") => format!("{reason}; install OpenSSL's legacy provider"),
         None => reason,
     }
-}
-
-pub(super) fn admin(cluster: &Cluster) -> Result<Arc<AdminClient<Callbacks>>, LogError> {
-    let settings = &cluster.settings;
-    // Nobody polls an admin client's events, so statistics would pile up.
-    let admin: Arc<AdminClient<Callbacks>> =
-        cluster.view.open(config(settings, &[], &[]).remove("statistics.interval.ms"), Callbacks::default(), None)?;
-    renew_token(&admin, settings)?;
-    Ok(admin)
 }
 
 /// An admin client does not ask for tokens, so it is given one before each use.

@@ -5,7 +5,8 @@ mod link;
 
 use super::acl::{self, Operation, Resource, Role};
 use super::inspect::{Inspector, Survey, TopicState};
-use super::{KafkaSettings, audit, faults, topics};
+use super::settings::KafkaSettings;
+use super::{audit, faults, topics};
 use crate::log::{LogError, Topic};
 use crate::print::report::Report;
 use rdkafka::error::RDKafkaErrorCode;

@@ -6,7 +6,9 @@ mod rights;
 pub(super) use admin::Refusal;
 
 use super::client::{self, Callbacks, refusal};
-use super::{Cluster, KafkaSettings, retry_query};
+use super::cluster::Cluster;
+use super::query::retry_query;
+use super::settings::KafkaSettings;
 use crate::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
@@ -73,7 +75,7 @@ impl Inspector {
         let settings = &self.cluster.settings;
         let topics = Topic::ALL.map(|topic| ResourceSpecifier::Topic(self.cluster.name(topic)));
         let options = AdminOptions::new().request_timeout(Some(settings.timeout));
-        let admin = client::admin(&self.cluster)?;
+        let admin = self.cluster.admin()?;
         let described = block_on(admin.describe_configs(&topics, &options))
             .map_err(|error| refusal("describe the topic settings".to_owned(), &error))?;
         let entry = |resource: ConfigResource| {

@@ -9,7 +9,7 @@ mod http;
 #[cfg(test)]
 mod tests;
 
-use super::KafkaSettings;
+use super::settings::KafkaSettings;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chain::Chain;

@@ -1,8 +1,10 @@
 //! Creates librdkafka clients whose sockets kfs controls, and steers them whatever their kind.
 
 use super::client::{self, Callbacks};
-use super::{view, warm_up};
+use super::settings::KafkaSettings;
+use super::{sockets, warm_up};
 use crate::log::LogError;
+use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::config::FromClientConfigAndContext;
@@ -100,6 +102,22 @@ pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>) -> Option<String>
     }
 }
 
+/// [`client::config`] for a long-lived client. A connection in the broker's queue is subject to both timeouts.
+pub(super) fn supervised_config(
+    settings: &KafkaSettings,
+    defaults: &[(&str, &str)],
+    fixed: &[(&str, &str)],
+) -> ClientConfig {
+    let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
+    let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
+    let mut config = client::config(settings, &[&setup, defaults].concat(), fixed);
+    // librdkafka would bootstrap beside each reconnection, and so double the connections to an overloaded broker.
+    if can_track_sockets(&config) && config.get("metadata.recovery.strategy").is_none() {
+        config.set("metadata.recovery.strategy", "none");
+    }
+    config
+}
+
 pub(super) fn can_track_sockets(config: &ClientConfig) -> bool {
     static WARNING: Once = Once::new();
     // SAFETY: the function returns a constant.
@@ -178,7 +196,7 @@ unsafe extern "C" fn connect_socket<C: AsRef<Callbacks>>(
     // SAFETY: `open` has checked that `context` is a `C`, and `name` is the broker's HOST:PORT as a C string.
     let (context, name) = unsafe { (&*context.cast::<C>(), CStr::from_ptr(name).to_string_lossy()) };
     let (host, port) = name.rsplit_once(':').unwrap_or_default();
-    if !context.as_ref().sockets.admit(fd, view::address(host, port)) {
+    if !context.as_ref().sockets.admit(fd, sockets::address(host, port)) {
         return libc::EHOSTDOWN;
     }
     // SAFETY: librdkafka passes an open socket and an address of that length.

@@ -1,11 +1,14 @@
 //! The topic settings that kfs asks for, and the operator's choices among them: the table `[topics]`.
 
-use super::KafkaSettings;
-use crate::log::Topic;
+use super::settings::KafkaSettings;
+use crate::log::{MAX_RECORD_BYTES, Topic};
 use std::time::Duration;
 
 pub(super) const MINUTE_MS: i64 = 60_000;
 pub(super) const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
+
+/// The largest batch that kfs sends, with Kafka's framing.
+pub(super) const MIN_MESSAGE_BYTES: i64 = MAX_RECORD_BYTES as i64 + 1024;
 
 /// The settings that can lose data, which an operator may accept.
 const ACCEPTABLE: [&str; 5] =

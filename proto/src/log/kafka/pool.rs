@@ -1,19 +1,17 @@
 //! The extra connections, called lanes, of one producer or consumer of content.
 //!
-//! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [`Budget`] how many may open.
+//! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [budget](super::budget) how many may open.
 //! * A lane is expendable: it closes at its first problem, which is never reported. Its owner repeats its work.
 //! * Opening and closing block, so they run on detached threads.
 
-mod budget;
 #[cfg(test)]
 mod tests;
 
-pub(super) use budget::{Budget, Permit, PoolId};
-
-use super::Cluster;
+use super::budget::PoolId;
 use super::client::Callbacks;
+use super::cluster::Cluster;
+use super::link::Link;
 use super::sockets::Direction;
-use super::supervisor::Link;
 use super::view::View;
 use crate::log::connection::growth::{Carriers, Flow, Growth};
 use std::sync::Arc;

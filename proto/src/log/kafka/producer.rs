@@ -11,13 +11,14 @@
 mod lanes;
 
 use super::acl::{self, Operation};
-use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Callbacks, LastError};
-use super::native::{ClientKind, Native};
+use super::cluster::Cluster;
+use super::native::{self, ClientKind, Native};
+use super::policy::MIN_MESSAGE_BYTES;
 use super::produce::{Queued, produce};
 use super::supervisor::Supervisor;
 use super::view::View;
-use super::{Cluster, incidents, warm_up};
+use super::{incidents, warm_up};
 use crate::clock::monotonic_ms;
 use crate::inline;
 use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
@@ -144,7 +145,7 @@ impl Producer {
             (true, false) => "kfs-append-log",
             (true, true) => "kfs-append-chunk",
         };
-        let config = client::supervised_config(&cluster.settings, &defaults, &fixed);
+        let config = native::supervised_config(&cluster.settings, &defaults, &fixed);
         let (supervisor, view) = (Mutex::new(Supervisor::new(cluster, bulk)), cluster.view.clone());
         Arc::new(Producer {
             config,
@@ -213,7 +214,7 @@ impl Producer {
         {
             running.producer.callbacks().add_topic(&self.view.settings.topic_name(topic));
             let (view, producer) = (self.view.clone(), running.producer.clone());
-            warm_up::spawn(move || warm_up::connect(&view, producer.client(), topic, partition));
+            warm_up::spawn(move || view.connect(producer.client(), topic, partition));
         }
     }
 

@@ -2,8 +2,8 @@
 //!
 //! Keys that start with `kfs.` carry kfs's own settings and never reach librdkafka.
 
-use super::view::Baseline;
-use super::{KafkaSettings, token};
+use super::baseline::Baseline;
+use super::settings::KafkaSettings;
 use crate::log::connection::growth::MAX_CONNECTIONS;
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
@@ -123,18 +123,6 @@ pub(super) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
         && WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(key.to_owned())
     {
         tracing::warn!("kfs sets the Kafka property {key} itself and ignores your value; remove it from [kafka]");
-    }
-}
-
-/// Defaults for the client id and SASL.
-pub(super) fn set_defaults(config: &mut ClientConfig, settings: &KafkaSettings) {
-    config.set("client.id", settings.client_id(false));
-    // librdkafka's kinit command fails without a keytab. The user's ticket cache needs no kinit.
-    if ["sasl.kerberos.keytab", "sasl.kerberos.kinit.cmd"].iter().all(|key| settings.property(key).is_none()) {
-        config.set("sasl.kerberos.min.time.before.relogin", "0");
-    }
-    if let Some(source) = token::Source::of(settings) {
-        config.set("sasl.oauthbearer.config", token::callback_argument(&source));
     }
 }
 

@@ -4,9 +4,11 @@
 
 use super::acl::Operation;
 use super::client::{self, Callbacks};
+use super::cluster::Cluster;
 use super::inspect::{Inspector, TopicState, topic_state};
 use super::native::ClientKind;
-use super::{Cluster, KafkaSettings, MISSING_AFTER, retry_query};
+use super::query::{MISSING_AFTER, retry_query};
+use super::settings::KafkaSettings;
 use crate::log::{LogError, Topic};
 use bytes::Bytes;
 use rdkafka::client::Client;

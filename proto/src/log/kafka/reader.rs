@@ -23,9 +23,11 @@ mod stripes;
 pub(super) use spares::Spares;
 
 use super::client::{self, Callbacks, LastError, refusal, serve_events};
+use super::cluster::Cluster;
+use super::query::{bounds, query_leaders};
 use super::stalled::StallDetector;
 use super::supervisor::Supervisor;
-use super::{Cluster, acl, bounds, incidents, query_leaders};
+use super::{acl, incidents, native};
 use crate::log::connection::SETUP_TIMEOUT;
 use crate::log::consumer::{Poller, Sink};
 use crate::log::pause::Command;
@@ -88,15 +90,19 @@ struct Fingerprint {
     epoch: Option<i32>,
 }
 
-pub(super) fn start(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Consumer, LogError> {
-    Ok(Consumer::polled(Box::new(reader(cluster, starts)?)))
+pub(super) fn start(
+    cluster: &Arc<Cluster>,
+    spares: &Spares,
+    starts: &[(Topic, u32, Start)],
+) -> Result<Consumer, LogError> {
+    Ok(Consumer::polled(Box::new(reader(cluster, spares, starts)?)))
 }
 
-fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Reader, LogError> {
+fn reader(cluster: &Arc<Cluster>, spares: &Spares, starts: &[(Topic, u32, Start)]) -> Result<Reader, LogError> {
     let profile = Profile::of(cluster, starts);
     let supervisor = Supervisor::new(cluster, profile.is_bulk());
     let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
-    let spare = starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADER_QUERY_TIMEOUT));
+    let spare = starts.first().and_then(|start| spares.take(start.0, profile, LEADER_QUERY_TIMEOUT));
     let consumer = match spare.filter(|spare| !cluster.view.is_outdated(spare.context())) {
         Some(spare) => spare,
         None => Arc::new(open(cluster, profile)?.0),
@@ -172,7 +178,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         // protects Kafka's batch headers.
         ("check.crcs", "true"),
     ];
-    let mut config = client::supervised_config(&cluster.settings, &defaults, &fixed);
+    let mut config = native::supervised_config(&cluster.settings, &defaults, &fixed);
     config.remove("group.id");
     // librdkafka rejects a fetch size below this, although a consumer sends no records.
     config.set("message.max.bytes", "262144");

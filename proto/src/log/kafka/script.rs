@@ -1,6 +1,6 @@
 //! Pieces of the shell commands that kfs prints for a Kafka administrator.
 
-use super::KafkaSettings;
+use super::settings::KafkaSettings;
 
 /// One of Kafka's tools with its connection arguments.
 pub(super) fn tool(name: &str, settings: &KafkaSettings) -> String {

@@ -8,6 +8,7 @@ use crate::log::connection::growth::Flow;
 use crate::log::connection::{TRANSFER_BYTES, Traffic};
 use rustix::net::{Shutdown, sockopt};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -70,6 +71,11 @@ impl Socket {
         self.waiting = is_waiting.then(|| self.waiting.filter(is_stuck).unwrap_or((since, info.bytes_acked)));
         self.info = info;
     }
+}
+
+/// `HOST:PORT`, with brackets around an IPv6 address.
+pub(super) fn address(host: &str, port: impl Display) -> String {
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 fn ago(ms: u32) -> Instant {

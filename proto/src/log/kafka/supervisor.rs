@@ -1,50 +1,12 @@
 //! Applies the [connection policy](crate::log::connection) to librdkafka clients.
 
-use super::Cluster;
 use super::client::Callbacks;
-use super::sockets::Direction;
+use super::cluster::Cluster;
+use super::link::Link;
 use super::view::View;
-use crate::log::LinkStatus;
 use crate::log::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
-
-/// The state of the network link, shared by the clients of one log.
-#[derive(Clone, Default)]
-pub(super) struct Link(Arc<Mutex<LinkState>>);
-
-#[derive(Default)]
-struct LinkState {
-    disrupted_at: Option<Instant>,
-    slow_download_bytes: u64,
-    upload_lanes: usize,
-    download_lanes: usize,
-    /// New bulk consumers start with the size that the last one chose.
-    bulk_fetch_size: Option<FetchSize>,
-}
-
-impl Link {
-    pub fn status(&self) -> LinkStatus {
-        let LinkState { disrupted_at, slow_download_bytes, upload_lanes, download_lanes, .. } = *self.state();
-        LinkStatus {
-            since_disruption: disrupted_at.map(|at| at.elapsed()),
-            slow_download_bytes,
-            extra_upload_connections: upload_lanes,
-            extra_download_connections: download_lanes,
-        }
-    }
-
-    pub fn set_lanes(&self, direction: Direction, lanes: usize) {
-        match direction {
-            Direction::Up => self.state().upload_lanes = lanes,
-            Direction::Down => self.state().download_lanes = lanes,
-        }
-    }
-
-    fn state(&self) -> MutexGuard<'_, LinkState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Samples one consumer or producer, and its successors.
 pub(super) struct Supervisor {

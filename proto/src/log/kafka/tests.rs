@@ -1,14 +1,20 @@
 //! Tests the Kafka log's internals: thread shutdown, enforced settings, redacted secrets and broker faults.
 
-use super::*;
+use super::client::{self, LastError};
+use super::{KafkaLog, KafkaSettings, create_topics, missing_topics};
 use crate::log::embedded::EmbeddedBroker;
 use crate::log::tests::without_children;
+use crate::log::{Consumer, Log, LogError, Start, Topic, block_on};
+use bytes::Bytes;
+use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 /// A generous timeout for events that take a second or two on an idle machine.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(45);

@@ -3,21 +3,18 @@
 //! All Kafka clients of a process share one token. Once half its lifetime has passed, the next request starts a renewal
 //! in the background, so the source blocks a polling thread only when there is no valid token.
 
-use super::{KafkaSettings, msk, properties};
+use super::command::{COMMAND_TIMEOUT, run};
+use super::settings::KafkaSettings;
+use super::{msk, properties};
 use crate::print::escape_controls;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::CString;
-use std::io::Read;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
 /// Keeps the clients from each running a command that has just failed.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(5);
@@ -175,47 +172,6 @@ fn parse(output: &str) -> Result<(String, Duration), String> {
     }
 }
 
-pub(super) fn run(command: &str, timeout: Duration) -> Result<String, String> {
-    let failed = |error: std::io::Error| format!("cannot run: {error}");
-    let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", command]).current_dir("/").process_group(0);
-    let mut child = shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
-    let stdout = read_in_background(child.stdout.take().expect("stdout is piped"));
-    let stderr = read_in_background(child.stderr.take().expect("stderr is piped"));
-    let deadline = Instant::now() + timeout;
-    let status = loop {
-        if stdout.is_finished()
-            && stderr.is_finished()
-            && let Some(status) = child.try_wait().map_err(failed)?
-        {
-            break status;
-        }
-        if Instant::now() >= deadline {
-            // SAFETY: a plain system call. The child has not been reaped, so the process group is still its own.
-            unsafe { libc::kill(-(child.id() as libc::pid_t), libc::SIGKILL) };
-            child.wait().map_err(failed)?;
-            return Err(format!("did not finish within {timeout:?}"));
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
-    let [stdout, stderr] = [stdout, stderr].map(|reader| reader.join().unwrap_or_default());
-    if stdout.len() as u64 > MAX_OUTPUT_BYTES {
-        return Err(format!("printed more than {MAX_OUTPUT_BYTES} bytes"));
-    }
-    match status.success() {
-        true => Ok(stdout),
-        false => Err(format!("failed ({status}): {:?}", stderr.trim().lines().last().unwrap_or_default())),
-    }
-}
-
-fn read_in_background(pipe: impl Read + Send + 'static) -> JoinHandle<String> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        let read = pipe.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut bytes);
-        read.map(|_| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -254,7 +210,8 @@ mod tests {
 
     #[test]
     fn an_outage_without_a_token_blames_the_command() {
-        use super::super::{Cluster, LastError};
+        use crate::log::kafka::client::LastError;
+        use crate::log::kafka::cluster::Cluster;
         let _children = lock_children();
         for (command, start) in [
             ("exit 7", "cannot log in to Kafka at b:1: token_command failed"),

@@ -4,9 +4,11 @@ mod grow;
 
 pub use grow::{grow_commands, grow_reply_topics};
 
+use super::adapter::KafkaLog;
 use super::inspect::{Inspector, Refusal, Survey, TopicState};
 use super::policy::TopicConfig;
-use super::{KafkaLog, KafkaSettings, acl, audit, policy, script};
+use super::settings::KafkaSettings;
+use super::{acl, audit, policy, script};
 use crate::log::connection::Backoff;
 use crate::log::{Log, LogError, Start, Topic};
 use rdkafka::error::RDKafkaErrorCode;

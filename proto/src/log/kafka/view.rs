@@ -17,15 +17,14 @@ mod saved;
 mod tests;
 mod topology;
 
-pub(super) use credentials::Baseline;
-pub(crate) use credentials::CONFIG_READER;
-pub(super) use topology::address;
-
+use super::budget::{Budget, Permit, PoolId};
 use super::client::{self, Callbacks};
-use super::faults::{Fault, Partition};
+use super::diagnosis::{Fault, Partition};
 use super::native::{self, ClientKind};
-use super::pool::{Budget, Permit, PoolId};
-use super::{KafkaSettings, incidents, properties};
+use super::settings::KafkaSettings;
+use super::sockets::address;
+use super::{incidents, properties};
+use crate::log::connection::SETUP_TIMEOUT;
 use crate::log::{LogError, Topic};
 use credentials::{Credentials, Rotation};
 use monitor::Monitor;
@@ -172,6 +171,23 @@ impl View {
         Ok(metadata)
     }
 
+    /// Blocks until the client has reached the partition's leader, or else any broker. The view learns the brokers from it.
+    pub fn connect<C: ClientContext>(&self, client: &Client<C>, topic: Topic, partition: Option<u32>) {
+        // A shorter timeout would close a connection that waits in the broker's queue.
+        let metadata = || self.metadata(client, topic, SETUP_TIMEOUT).map(drop);
+        let reached = match partition {
+            Some(partition) => {
+                client.fetch_watermarks(&self.settings.topic_name(topic), partition as i32, SETUP_TIMEOUT).map(drop)
+            }
+            // The bootstrap connection may serve the first query, and is then closed.
+            None => metadata(),
+        };
+        // A leader that is down must not keep the view from learning the other brokers.
+        if reached.is_ok() || partition.is_some() {
+            let _ = metadata();
+        }
+    }
+
     pub fn set_min_in_sync(&self, topic: Topic, replicas: usize) {
         self.topology().set_min_in_sync(topic, replicas);
     }
@@ -200,7 +216,7 @@ impl View {
 
     /// A broker or proxy can send its clients back to the configured addresses (KIP-1102).
     fn follow_redirection(&self, error: &KafkaError) {
-        // librdkafka's own recovery is off; see `client::supervised_config`.
+        // librdkafka's own recovery is off; see `native::supervised_config`.
         if error.rdkafka_error_code() == Some(RDKafkaErrorCode::RebootstrapRequired)
             && self.topology().redirect(Instant::now())
         {

@@ -2,9 +2,6 @@
 //!
 //! Failures are ignored here. The first real use of the client meets and reports them.
 
-use super::view::View;
-use crate::log::Topic;
-use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use std::thread::JoinHandle;
@@ -30,23 +27,6 @@ pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>, within: Duration)
         }
     }
     Err(KafkaError::MetadataFetch(RDKafkaErrorCode::OperationTimedOut))
-}
-
-/// Blocks until the client has reached the partition's leader, or else any broker. The view learns the brokers from it.
-pub(super) fn connect<C: ClientContext>(view: &View, client: &Client<C>, topic: Topic, partition: Option<u32>) {
-    // A shorter timeout would close a connection that waits in the broker's queue.
-    let metadata = || view.metadata(client, topic, SETUP_TIMEOUT).map(drop);
-    let reached = match partition {
-        Some(partition) => {
-            client.fetch_watermarks(&view.settings.topic_name(topic), partition as i32, SETUP_TIMEOUT).map(drop)
-        }
-        // The bootstrap connection may serve the first query, and is then closed.
-        None => metadata(),
-    };
-    // A leader that is down must not keep the view from learning the other brokers.
-    if reached.is_ok() || partition.is_some() {
-        let _ = metadata();
-    }
 }
 
 pub(super) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {

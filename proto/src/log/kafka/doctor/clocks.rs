@@ -3,7 +3,9 @@
 //! Only transient topics get such records. For a broker that leads none, a server's doctor reads a new request instead.
 
 use super::{KafkaSettings, Operation, Report, Role, Survey, TopicState};
-use crate::log::kafka::{Cluster, Producer, reader};
+use crate::log::kafka::cluster::Cluster;
+use crate::log::kafka::producer::Producer;
+use crate::log::kafka::reader;
 use crate::log::{Start, Topic, block_on};
 use chrono::{DateTime, Utc};
 use std::collections::BTreeMap;
@@ -64,7 +66,7 @@ fn next_request_time(cluster: &Arc<Cluster>, survey: &Survey, broker: i32) -> Op
     if starts.is_empty() {
         return None;
     }
-    let (mut records, started) = (reader::start(cluster, &starts).ok()?, Instant::now());
+    let (mut records, started) = (reader::start(cluster, &reader::Spares::default(), &starts).ok()?, Instant::now());
     while started.elapsed() < REQUEST_WAIT {
         match records.try_next() {
             Some(Ok(record)) if record.append_time_ms > 0 => return Some(record.append_time_ms),

@@ -5,8 +5,9 @@
 use super::{KafkaSettings, Report};
 use crate::log::connection::growth::{Flow, MIN_ROUND_TRIP};
 use crate::log::kafka::client::Callbacks;
+use crate::log::kafka::cluster::Cluster;
+use crate::log::kafka::producer::Producer;
 use crate::log::kafka::sockets::Direction;
-use crate::log::kafka::{Cluster, Producer};
 use crate::log::{LogError, Topic, block_on};
 use bytes::Bytes;
 use std::sync::Arc;

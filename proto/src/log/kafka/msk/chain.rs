@@ -2,8 +2,8 @@
 //!
 //! Unlike there, a source that is configured but fails is an error: the next one would log in as someone else.
 
+use super::super::command::{COMMAND_TIMEOUT, run};
 use super::super::script::quote;
-use super::super::token;
 use super::credentials::{Credentials, encode_query};
 use super::environment::{CONTAINER_ENDPOINT, Environment, INSTANCE_ENDPOINT, Table, read_token};
 use super::http::{self, Http};
@@ -202,7 +202,7 @@ fn own_credentials(name: &str, profile: &Table) -> Result<Option<Credentials>, S
             return Ok(Credentials::new(keys.map(|key| profile.get(key))));
         }
     };
-    let credentials = token::run(&command, token::COMMAND_TIMEOUT).and_then(|json| Credentials::from_json(&json));
+    let credentials = run(&command, COMMAND_TIMEOUT).and_then(|json| Credentials::from_json(&json));
     credentials.map(Some).map_err(|error| format!("{program} for the profile {name:?}: {error}"))
 }
 

@@ -4,8 +4,8 @@
 
 use super::{Producer, Running};
 use crate::log::Topic;
-use crate::log::kafka::Cluster;
 use crate::log::kafka::client::Callbacks;
+use crate::log::kafka::cluster::Cluster;
 use crate::log::kafka::native::Native;
 use crate::log::kafka::pool::{Lane, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
 use crate::log::kafka::sockets::Direction;

@@ -3,7 +3,8 @@
 //! Such a partition joins at its end once it has a leader. The records before that are skipped, and clients repeat them.
 
 use super::{Fetcher, Offsets, Position, Reader, serve_events};
-use crate::log::kafka::{Cluster, retry_query};
+use crate::log::kafka::cluster::Cluster;
+use crate::log::kafka::query::retry_query;
 use crate::log::{LogError, Sink, Start, Topic};
 use rdkafka::consumer::Consumer;
 use rdkafka::metadata::Metadata;

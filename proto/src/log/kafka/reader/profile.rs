@@ -1,7 +1,8 @@
 //! Chooses a consumer's timeouts and fetch size by what it reads, and by the speed of its link.
 
 use crate::log::connection::FetchSize;
-use crate::log::kafka::{Cluster, client};
+use crate::log::kafka::client;
+use crate::log::kafka::cluster::Cluster;
 use crate::log::{Start, Topic};
 use std::time::Duration;
 

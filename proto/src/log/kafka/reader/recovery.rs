@@ -6,7 +6,7 @@
 
 use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, serve_events, stall_check_timeout};
 use crate::log::connection::{Action, Sample};
-use crate::log::kafka::MISSING_AFTER;
+use crate::log::kafka::query::MISSING_AFTER;
 use crate::log::{Sink, Topic};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode;

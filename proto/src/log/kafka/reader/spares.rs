@@ -3,7 +3,8 @@
 //! A thread owns each spare, and closes it if no reader takes it. Once it is offered, only the reader polls it.
 
 use super::{Callbacks, Fetcher, Profile, config, serve_events};
-use crate::log::kafka::{Cluster, warm_up};
+use crate::log::kafka::cluster::Cluster;
+use crate::log::kafka::warm_up;
 use crate::log::{Start, Topic};
 use rdkafka::consumer::Consumer;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ impl Spares {
             serve_events(&consumer);
             // `auth` is read right after the bootstrap, which connects to its leader.
             if offer.send(Arc::downgrade(&consumer)).is_ok() && topic != Topic::Auth {
-                warm_up::connect(&view, consumer.client(), topic, None);
+                view.connect(consumer.client(), topic, None);
             }
             let _ = kept.recv_timeout(LIFETIME);
         });
@@ -75,9 +76,9 @@ mod tests {
         let (_broker, log) = connected();
         log.prepare_read(Topic::Replies);
         block_on(log.append(Topic::Replies, 3, "before".into())).unwrap();
-        assert_eq!(log.cluster.spares.lock().len(), 1);
+        assert_eq!(log.spares.lock().len(), 1);
         let mut records = log.read_from(&[(Topic::Replies, 3, Start::End)]).unwrap();
-        assert!(log.cluster.spares.lock().is_empty());
+        assert!(log.spares.lock().is_empty());
         block_on(log.append(Topic::Replies, 3, "after".into())).unwrap();
         assert_eq!(next(&mut records).unwrap().value, "after");
     }

@@ -9,9 +9,10 @@ mod plan;
 
 use super::{Fetcher, Fingerprint, Offsets, Reader, config, list_offsets, offsets_in, record_of, stall_check_timeout};
 use crate::log::kafka::client::{Callbacks, serve_events};
+use crate::log::kafka::cluster::Cluster;
 use crate::log::kafka::pool::{self, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
 use crate::log::kafka::sockets::Direction;
-use crate::log::kafka::{Cluster, warm_up};
+use crate::log::kafka::warm_up;
 use crate::log::{Sink, Topic};
 use plan::{Plan, Slice};
 use rdkafka::consumer::Consumer as _;

@@ -146,7 +146,7 @@ fn assert_at_end(records: &mut Consumer) {
 /// A reader of partitions 0 to 2 whose partition 1 has stalled. It checks for stalls every second.
 fn stalled_reader(log: &KafkaLog) -> Reader {
     let starts = [0, 1, 2].map(|partition| (Topic::Requests, partition, Start::At(0)));
-    let mut reader = reader(&log.cluster, &starts).expect("readable");
+    let mut reader = reader(&log.cluster, &log.spares, &starts).expect("readable");
     reader.stall_check_interval = Duration::from_secs(1);
     // A paused partition is as silent as one that librdkafka has stopped by itself.
     let mut forgotten = TopicPartitionList::new();
@@ -206,7 +206,7 @@ fn truncation_of_a_stalled_partition_is_reported() {
 #[test]
 fn a_consumer_survives_an_outage_during_its_bounds_check() {
     let (broker, log) = mocked();
-    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    let mut reader = reader(&log.cluster, &log.spares, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     let with_short_timeout = KafkaSettings { timeout: Duration::from_secs(2), ..log.cluster.settings.clone() };
     reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(with_short_timeout) });
     let not_leader = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION;
@@ -225,7 +225,7 @@ fn a_consumer_survives_an_outage_during_its_bounds_check() {
 #[test]
 fn queued_errors_of_a_past_outage_delay_no_record() {
     let (broker, log) = mocked();
-    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    let mut reader = reader(&log.cluster, &log.spares, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
     // Frequent attempts queue as many errors as a long outage does.
     let mut eager = log.cluster.settings.clone();
     eager.properties.insert("reconnect.backoff.ms".to_owned(), "50".to_owned());
@@ -280,7 +280,7 @@ impl Sink for Unused {
 #[test]
 fn a_stall_check_without_a_reply_neither_blocks_nor_leaks() {
     let (broker, log) = connected();
-    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::End)]).expect("readable");
+    let mut reader = reader(&log.cluster, &log.spares, &[(Topic::Requests, 0, Start::End)]).expect("readable");
     reader.stall_check_interval = Duration::ZERO;
     broker.round_trip(10 * TEST_TIMEOUT).expect("it can be slow");
     // A blocking check would time out and replace the consumer, which returns `Break` for a dropped stream.
@@ -295,7 +295,7 @@ fn a_stall_check_without_a_reply_neither_blocks_nor_leaks() {
 #[test]
 fn a_stalled_bulk_consumer_is_replaced_with_the_default_settings() {
     let (_broker, log) = connected();
-    let reader = reader(&log.cluster, &[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
+    let reader = reader(&log.cluster, &log.spares, &[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
     let mut forgotten = TopicPartitionList::new();
     forgotten.add_partition(log.cluster.name(Topic::Chunks), 0);
     reader.consumer.pause(&forgotten).expect("it can pause");

@@ -1,7 +1,8 @@
 //! Adds partitions to `replies` and `bulk`.
 
 use crate::log::kafka::inspect::{Inspector, TopicState};
-use crate::log::kafka::{KafkaSettings, client, script};
+use crate::log::kafka::script;
+use crate::log::kafka::settings::KafkaSettings;
 use crate::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, NewPartitions};
 use rdkafka::error::RDKafkaErrorCode;
@@ -15,7 +16,7 @@ const ASK_ADMINISTRATOR: &str = "add --print to get the commands for an administ
 pub fn grow_reply_topics(settings: &KafkaSettings, count: u32) -> Result<(), LogError> {
     let inspector = Inspector::new(settings)?;
     let smaller = smaller_topics(&inspector, settings, count)?;
-    let admin = client::admin(&inspector.cluster)?;
+    let admin = inspector.cluster.admin()?;
     let options = AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
     for topic in smaller {
         let name = settings.topic_name(topic);

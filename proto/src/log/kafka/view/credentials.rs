@@ -5,15 +5,13 @@
 
 use super::{KafkaSettings, properties};
 use crate::log::connection::Backoff;
+use crate::log::kafka::baseline::{Baseline, Properties};
 use rdkafka::ClientConfig;
 use rustix::fs::{MemfdFlags, memfd_create};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::AsRawFd;
-use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
@@ -30,12 +28,6 @@ const MAX_RETRY: Duration = Duration::from_secs(3600);
 /// The delays once the old credentials have failed too, and users are waiting.
 const FIRST_URGENT_RETRY: Duration = Duration::from_secs(4);
 const MAX_URGENT_RETRY: Duration = Duration::from_secs(120);
-
-type Properties = BTreeMap<String, String>;
-type ConfigReader = fn(&[PathBuf]) -> Result<(Option<String>, Properties), String>;
-
-/// Reads the brokers and Kafka properties from configuration files. The `config` module above this one sets it.
-pub static CONFIG_READER: OnceLock<ConfigReader> = OnceLock::new();
 
 /// The properties that override those from the start of the process.
 pub(super) struct Credentials {
@@ -69,23 +61,6 @@ impl Credentials {
             }
         }
         Credentials { overrides, digest: digest.finalize(), _copies: copies }
-    }
-}
-
-/// The configuration files as they were when the settings were made, which can be long before a mount's restart.
-///
-/// Only differences from it apply, because a program may override the files.
-#[derive(Default, Serialize, Deserialize)]
-pub struct Baseline {
-    files: Vec<PathBuf>,
-    brokers: Option<String>,
-    properties: Properties,
-}
-
-impl Baseline {
-    pub fn read(files: &[PathBuf]) -> Result<Baseline, String> {
-        let (brokers, properties) = CONFIG_READER.get().map(|read| read(files)).transpose()?.unwrap_or_default();
-        Ok(Baseline { files: files.to_vec(), brokers, properties })
     }
 }
 

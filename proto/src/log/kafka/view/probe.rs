@@ -3,7 +3,7 @@
 use super::credentials::Credentials;
 use super::{Callbacks, View, client, native, saved};
 use crate::log::connection::{Backoff, SETUP_TIMEOUT};
-use crate::log::kafka::{faults, warm_up};
+use crate::log::kafka::{diagnosis, warm_up};
 use crate::log::{LogError, Topic};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::RDKafkaErrorCode;
@@ -94,7 +94,7 @@ impl Probe {
         blocked: &BTreeSet<String>,
         timeout: Duration,
     ) -> Result<Probe, String> {
-        let mut config = credentials.apply(&client::supervised_config(&view.settings, &[], &[]));
+        let mut config = credentials.apply(&native::supervised_config(&view.settings, &[], &[]));
         config.remove("statistics.interval.ms").remove("group.id");
         let callbacks = Callbacks::default();
         callbacks.sockets.block(blocked);
@@ -142,7 +142,7 @@ impl Probe {
                     break;
                 }
                 topics_at = Some(Instant::now());
-                faults::log(&view.faults());
+                diagnosis::log(&view.faults());
             } else if !view.monitor.has_trouble() {
                 calm_at = Instant::now();
             } else if !fetch(Topic::Auth) {

@@ -1,10 +1,9 @@
 //! The brokers and partitions that Kafka has reported, and the decisions that follow. It reads no clock and does no I/O.
 
 use crate::log::Topic;
-use crate::log::kafka::KafkaSettings;
-use crate::log::kafka::faults::{Broker, Fault, Partition, SUBJECT};
+use crate::log::kafka::diagnosis::{Broker, Fault, Partition, SUBJECT};
+use crate::log::kafka::settings::KafkaSettings;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// A broker is blocked only while fresh metadata justify it, so that its return is never missed.
@@ -31,11 +30,6 @@ pub(super) struct Topology {
     /// `min.insync.replicas`, if this principal has read it.
     min_in_sync: BTreeMap<Topic, usize>,
     redirected_at: Option<Instant>,
-}
-
-/// `HOST:PORT`, with brackets around an IPv6 address.
-pub fn address(host: &str, port: impl Display) -> String {
-    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 impl Topology {
@@ -210,6 +204,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::kafka::sockets::address;
 
     fn list(topology: &mut Topology, ids: &[i32], now: Instant) {
         topology.set_brokers(Some("id".into()), ids.iter().map(|id| (*id, address("b", id))).collect(), now);

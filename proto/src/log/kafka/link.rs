@@ -1,0 +1,44 @@
+//! What a log's clients have observed about the network link.
+
+use super::sockets::Direction;
+use crate::log::LinkStatus;
+use crate::log::connection::FetchSize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+/// The state of the network link, shared by the clients of one log.
+#[derive(Clone, Default)]
+pub(super) struct Link(Arc<Mutex<LinkState>>);
+
+#[derive(Default)]
+pub(super) struct LinkState {
+    pub disrupted_at: Option<Instant>,
+    pub slow_download_bytes: u64,
+    upload_lanes: usize,
+    download_lanes: usize,
+    /// New bulk consumers start with the size that the last one chose.
+    pub bulk_fetch_size: Option<FetchSize>,
+}
+
+impl Link {
+    pub fn status(&self) -> LinkStatus {
+        let LinkState { disrupted_at, slow_download_bytes, upload_lanes, download_lanes, .. } = *self.state();
+        LinkStatus {
+            since_disruption: disrupted_at.map(|at| at.elapsed()),
+            slow_download_bytes,
+            extra_upload_connections: upload_lanes,
+            extra_download_connections: download_lanes,
+        }
+    }
+
+    pub fn set_lanes(&self, direction: Direction, lanes: usize) {
+        match direction {
+            Direction::Up => self.state().upload_lanes = lanes,
+            Direction::Down => self.state().download_lanes = lanes,
+        }
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, LinkState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
