@@ -1,7 +1,8 @@
 //! Divides a process's lanes among its pools. Busy pools share equally, and an idle one yields its lanes to them.
 
+use super::sockets::Sockets;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 /// A pool counts as idle this long after it last had work.
@@ -14,12 +15,11 @@ pub struct PoolId(pub u64);
 pub struct Budget {
     /// The lanes that each busy pool wants.
     demands: Mutex<BTreeMap<PoolId, (usize, Instant)>>,
-    /// Each permit holds a reference.
-    permits: Arc<()>,
+    permits: Mutex<Vec<Weak<Sockets>>>,
 }
 
-/// Counts as a lane until it is dropped with its client.
-pub struct Permit(#[expect(dead_code, reason = "the reference is counted")] Arc<()>);
+/// The sockets of a new lane. They count against the budget until they are shut down, or dropped with its client.
+pub struct Permit(pub Arc<Sockets>);
 
 impl Budget {
     /// How many of `total` lanes a pool may keep. A busy pool passes its demand.
@@ -33,8 +33,21 @@ impl Budget {
     }
 
     pub fn permit(&self, total: usize) -> Option<Permit> {
-        let permit = self.permits.clone();
-        (Arc::strong_count(&permit) - 1 <= total).then_some(Permit(permit))
+        let mut permits = self.permits();
+        let permit = (permits.len() < total).then(|| Permit(Arc::default()))?;
+        permits.push(Arc::downgrade(&permit.0));
+        Some(permit)
+    }
+
+    /// The lanes of all pools to which a broker has replied, including those that are still logging in.
+    pub fn connected(&self) -> usize {
+        self.permits().iter().filter_map(Weak::upgrade).filter(|sockets| sockets.is_connected()).count()
+    }
+
+    fn permits(&self) -> MutexGuard<'_, Vec<Weak<Sockets>>> {
+        let mut permits = self.permits.lock().unwrap_or_else(PoisonError::into_inner);
+        permits.retain(|sockets| sockets.upgrade().is_some_and(|sockets| !sockets.is_shut_down()));
+        permits
     }
 }
 

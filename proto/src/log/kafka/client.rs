@@ -267,8 +267,8 @@ pub(super) struct Callbacks {
     pub(super) last_error: LastError,
     pub(super) sockets: Arc<Sockets>,
     pub(super) throttling: Arc<Throttling>,
-    /// Present if the client is a [lane](super::pool).
-    permit: Option<Arc<Permit>>,
+    /// Whether the client is a [lane](super::pool).
+    is_lane: bool,
     /// The view's generation when the client was opened.
     pub(super) generation: Arc<AtomicU64>,
     /// The topics whose leaders the client needs.
@@ -277,11 +277,11 @@ pub(super) struct Callbacks {
 
 impl Callbacks {
     pub(super) fn for_lane(permit: Permit) -> Callbacks {
-        Callbacks { permit: Some(Arc::new(permit)), ..Callbacks::default() }
+        Callbacks { sockets: permit.0, is_lane: true, ..Callbacks::default() }
     }
 
     pub(super) fn is_lane(&self) -> bool {
-        self.permit.is_some()
+        self.is_lane
     }
 
     pub(super) fn add_topic(&self, name: &str) {

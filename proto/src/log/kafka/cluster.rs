@@ -100,6 +100,9 @@ impl Cluster {
             reason += "; if Kafka needs TLS or a login, put its settings under [kafka] in a configuration file \
                 that you can read";
         }
+        if self.view.monitor.has_rejected_client() {
+            reason += diagnosis::LIMIT_HINT;
+        }
         LogError::Unreachable { brokers: self.settings.brokers.clone(), reason }
     }
 

@@ -8,6 +8,9 @@ use std::fmt;
 
 /// Every description starts with this word, by which [`LogError`] tells a fault from a full outage.
 pub(in crate::log) const SUBJECT: &str = "partition";
+/// Ends the description of an outage in which a broker closes new connections without a reply.
+pub(super) const LIMIT_HINT: &str =
+    "; the broker closes new connections, so this address may have reached its max.connections.per.ip";
 const MAX_LISTED_PARTITIONS: usize = 8;
 
 /// A partition that is unavailable or lacks replicas.
@@ -77,6 +80,12 @@ impl Fault {
     /// Whether reads or writes of the partition fail.
     pub fn is_blocking(&self) -> bool {
         self.cause != Cause::UnderReplicated
+    }
+
+    pub(super) fn add_limit_hint(&mut self) {
+        if self.cause == Cause::UnresponsiveLeader {
+            self.explanation += LIMIT_HINT;
+        }
     }
 }
 

@@ -12,8 +12,8 @@ use crate::print::report::Report;
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeMap;
 
-const FIX_BROKERS: &str =
-    "check `brokers`, DNS and the firewall, and that security.protocol in [kafka] matches the broker's listener";
+const FIX_BROKERS: &str = "check `brokers`, DNS and the firewall, that security.protocol in [kafka] matches the \
+                           broker's listener, and that this address is below the broker's max.connections.per.ip";
 const FIX_TLS: &str = "in [kafka], set ssl.ca.location to the brokers' CA certificate and check the other ssl.* \
                        properties; connect by a name that the broker's certificate lists";
 const FIX_REPLICAS: &str = "ask the Kafka team to restore those brokers, or to move the replicas to others";

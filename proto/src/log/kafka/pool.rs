@@ -2,6 +2,7 @@
 //!
 //! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [budget](super::budget) how many may open.
 //! * A lane is expendable: it closes at its first problem, which is never reported. Its owner repeats its work.
+//! * A broker that rejects a lane has reached its limit for this address, so the process gives lanes back.
 //! * Opening and closing block, so they run on detached threads.
 
 #[cfg(test)]
@@ -11,7 +12,7 @@ use super::budget::PoolId;
 use super::client::Callbacks;
 use super::cluster::Cluster;
 use super::link::Link;
-use super::sockets::Direction;
+use super::sockets::{Direction, Sockets};
 use super::view::View;
 use crate::log::connection::growth::{Carriers, Flow, Growth};
 use std::sync::Arc;
@@ -41,12 +42,17 @@ pub(super) struct Pool<T> {
     link: Link,
     growth: Growth,
     lanes: Vec<T>,
-    opening: Vec<JoinHandle<Option<T>>>,
+    opening: Vec<Opening<T>>,
     /// The traffic since `sampled_at`.
     flow: Flow,
     sampled_at: Instant,
     checked_at: Instant,
     ignores_throttling_until: Instant,
+}
+
+struct Opening<T> {
+    thread: JoinHandle<Option<T>>,
+    sockets: Arc<Sockets>,
 }
 
 impl<T: Lane> Pool<T> {
@@ -87,6 +93,10 @@ impl<T: Lane> Pool<T> {
         self.checked_at = Instant::now();
         let before = self.lanes.len();
         let is_busy = self.measure(first);
+        // If the owner has lost its connection too, the broker is restarting behind a proxy.
+        if self.opening.iter().any(|opening| opening.sockets.is_rejected()) && first.sockets.is_connected() {
+            self.view.note_connection_limit();
+        }
         self.remove_failed(first);
         let demand = self.growth.extra();
         #[cfg(test)]
@@ -98,13 +108,16 @@ impl<T: Lane> Pool<T> {
         if self.lanes.len() > wanted {
             close(self.lanes.split_off(wanted));
         }
+        self.abandon_rejected((self.lanes.len() + self.opening.len()).saturating_sub(wanted));
         for step in 0..if is_busy { wanted.saturating_sub(self.lanes.len() + self.opening.len()) } else { 0 } {
             let Some(permit) = self.view.lane_permit() else { break };
             let open = opener();
-            self.opening.extend(super::warm_up::spawn(move || {
+            let sockets = permit.0.clone();
+            let thread = super::warm_up::spawn(move || {
                 std::thread::sleep(OPEN_INTERVAL * step as u32);
                 open(Callbacks::for_lane(permit))
-            }));
+            });
+            self.opening.extend(thread.map(|thread| Opening { thread, sockets }));
         }
         if self.lanes.len() != before {
             tracing::debug!(target: "kafka", direction = ?self.direction, lanes = self.lanes.len(), "extra connections");
@@ -119,11 +132,18 @@ impl<T: Lane> Pool<T> {
         } else {
             self.growth.stop()
         }
+        self.abandon_rejected(self.opening.len());
         self.opening.clear();
         if !self.lanes.is_empty() {
             close(std::mem::take(&mut self.lanes));
             self.note_change();
         }
+    }
+
+    /// Stops up to `count` rejected lanes. They would retry, and take the connections that were given back for others.
+    fn abandon_rejected(&mut self, count: usize) {
+        let rejected = self.opening.extract_if(.., |opening| opening.sockets.is_rejected());
+        rejected.take(count).for_each(|opening| opening.sockets.shut_down());
     }
 
     fn note_change(&mut self) {
@@ -165,8 +185,8 @@ impl<T: Lane> Pool<T> {
     /// Also admits the lanes that have connected.
     fn remove_failed(&mut self, first: &Callbacks) {
         let expected = self.lanes.len() + self.opening.len();
-        let opened = self.opening.extract_if(.., |opening| opening.is_finished());
-        self.lanes.extend(opened.filter_map(|opening| opening.join().ok().flatten()));
+        let opened = self.opening.extract_if(.., |opening| opening.thread.is_finished());
+        self.lanes.extend(opened.filter_map(|opening| opening.thread.join().ok().flatten()));
         let is_throttled = |client: &Callbacks| client.throttling.has_occurred_after(self.ignores_throttling_until);
         if is_throttled(first) || self.lanes.iter().map(T::callbacks).any(is_throttled) {
             self.ignores_throttling_until = Instant::now() + THROTTLE_SETTLE_TIME;

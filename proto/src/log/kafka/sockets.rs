@@ -40,6 +40,8 @@ struct State {
     blocked: BTreeSet<String>,
     /// The addresses whose latest connection has failed, and when.
     failed: BTreeMap<String, Instant>,
+    /// When a broker last accepted a connection and closed it without a reply, as Kafka does at its connection limit.
+    rejected_at: Option<Instant>,
     /// The number of connections that have ever had a reply.
     replied: usize,
     /// The addresses whose connection was once closed as surplus.
@@ -121,6 +123,9 @@ impl Sockets {
         if socket.info.notsent_bytes > 0 {
             let _ = sockopt::set_socket_linger(&socket.fd, Some(Duration::ZERO));
         }
+        if socket.info.is_rejected() && !state.is_shut_down && !state.blocked.contains(&socket.address) {
+            state.rejected_at = Some(Instant::now());
+        }
         let has_timed_out = socket.waiting.is_some_and(|(since, _)| since.elapsed() >= FAILURE_LIFETIME);
         if !socket.info.has_reply() || has_timed_out || state.blocked.contains(&socket.address) {
             state.failed.insert(socket.address, Instant::now());
@@ -185,6 +190,11 @@ impl Sockets {
         state.open.is_empty() && !state.failed.is_empty()
     }
 
+    /// Whether a broker has just closed a new connection without a reply.
+    pub fn is_rejected(&self) -> bool {
+        self.state().rejected_at.is_some_and(|at| at.elapsed() < FAILURE_LIFETIME)
+    }
+
     /// Ends all traffic of a client that cannot be destroyed yet.
     pub fn shut_down(&self) {
         let mut state = self.state();
@@ -193,6 +203,10 @@ impl Sockets {
             // This fails only if the connection has ended already.
             let _ = rustix::net::shutdown(&socket.fd, Shutdown::Both);
         }
+    }
+
+    pub fn is_shut_down(&self) -> bool {
+        self.state().is_shut_down
     }
 
     /// The traffic since the previous call.
@@ -283,5 +297,25 @@ mod tests {
 
         sockets.shut_down();
         assert_eq!(sockets.add(stream.into()), None);
+    }
+
+    #[test]
+    fn only_a_connection_that_the_broker_closes_without_a_reply_is_rejected() {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+        let is_rejected = |reply: Option<&[u8]>| {
+            let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            let sockets = Sockets::default();
+            let fd = sockets.add(stream.try_clone().unwrap().into()).unwrap();
+            let (mut broker, _) = listener.accept().unwrap();
+            if let Some(reply) = reply {
+                broker.write_all(reply).unwrap();
+                broker.shutdown(std::net::Shutdown::Both).unwrap();
+                stream.read_to_end(&mut Vec::new()).unwrap();
+            }
+            sockets.close(fd);
+            sockets.is_rejected()
+        };
+        assert!(is_rejected(Some(b"")));
+        assert!(!is_rejected(Some(b"reply")) && !is_rejected(None));
     }
 }

@@ -13,6 +13,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -141,6 +142,7 @@ fn a_failed_connection_names_its_cause() {
     let error = KafkaLog::connect(settings).err().expect("nobody listens there");
     assert!(matches!(error, LogError::Unreachable { .. }), "{error}");
     assert!(error.to_string().contains("Connection refused"), "{error}");
+    assert!(!error.to_string().contains("max.connections"), "{error}");
     let settings = KafkaSettings::new("no-such-host.invalid:9092", "t");
     let error = KafkaLog::connect(KafkaSettings { timeout: Duration::from_secs(2), ..settings });
     let error = error.err().expect("there is no such host").to_string();
@@ -148,13 +150,13 @@ fn a_failed_connection_names_its_cause() {
 }
 
 #[test]
-fn a_listener_that_closes_plain_connections_gets_a_hint_about_tls() {
+fn a_listener_that_closes_plain_connections_gets_hints_about_tls_and_limits() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let settings = KafkaSettings::new(listener.local_addr().unwrap().to_string(), "t");
     std::thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.read(&mut [0; 4096]))));
     let error = KafkaLog::connect(KafkaSettings { timeout: Duration::from_secs(2), ..settings });
     let error = error.err().expect("this is no broker").to_string();
-    assert!(error.contains("if Kafka needs TLS"), "{error}");
+    assert!(error.contains("if Kafka needs TLS") && error.contains("max.connections.per.ip"), "{error}");
 }
 
 #[test]
@@ -272,6 +274,8 @@ pub(super) struct Proxy {
     pub port: u16,
     /// The current broker's port, and the open connections.
     routes: Arc<Mutex<(Option<u16>, Connections)>>,
+    max_connections: Arc<AtomicUsize>,
+    rejections: Arc<AtomicUsize>,
 }
 
 type Connections = BTreeMap<SocketAddr, [TcpStream; 2]>;
@@ -281,11 +285,23 @@ impl Proxy {
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
         let port = listener.local_addr().expect("it has one").port();
         let routes = Arc::new(Mutex::new((None, BTreeMap::new())));
-        let (proxy, all) = (Proxy { port, routes: Arc::clone(&routes) }, Arc::clone(&routes));
+        let max_connections = Arc::new(AtomicUsize::new(usize::MAX));
+        let rejections = Arc::new(AtomicUsize::new(0));
+        let proxy = Proxy {
+            port,
+            routes: Arc::clone(&routes),
+            max_connections: Arc::clone(&max_connections),
+            rejections: Arc::clone(&rejections),
+        };
+        let all = Arc::clone(&routes);
         std::thread::spawn(move || {
             for near in listener.incoming() {
                 let mut routes = routes.lock().expect("no panic");
                 let (Ok(near), Some(broker)) = (near, routes.0) else { continue };
+                if routes.1.len() >= max_connections.load(Ordering::Relaxed) {
+                    rejections.fetch_add(1, Ordering::Relaxed);
+                    continue;
+                }
                 let there = TcpStream::connect(("127.0.0.1", broker)).expect("a broker");
                 let copies = || [&near, &there].map(|stream| stream.try_clone().expect("a copy"));
                 let (id, [mut from_client, mut asked]) = (there.local_addr().expect("connected"), copies());
@@ -311,6 +327,15 @@ impl Proxy {
 
     pub fn refuse_new(&self) {
         self.routes.lock().expect("no panic").0 = None;
+    }
+
+    /// Closes further connections at once, as Kafka does at `max.connections.per.ip`.
+    pub fn limit_to(&self, connections: usize) {
+        self.max_connections.store(connections, Ordering::Relaxed);
+    }
+
+    pub fn rejections(&self) -> usize {
+        self.rejections.load(Ordering::Relaxed)
     }
 
     pub fn connections(&self) -> usize {

@@ -10,6 +10,7 @@
 //! No lock but `rotation` is held during I/O.
 
 mod credentials;
+mod memory;
 mod monitor;
 mod probe;
 mod saved;
@@ -27,6 +28,7 @@ use super::{incidents, properties};
 use crate::log::connection::SETUP_TIMEOUT;
 use crate::log::{LogError, Topic};
 use credentials::{Credentials, Rotation};
+use memory::Memory;
 use monitor::Monitor;
 use rdkafka::ClientConfig;
 use rdkafka::client::{Client, ClientContext};
@@ -35,7 +37,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use topology::Topology;
 
 /// Views outlive their logs, so that a program that reconnects keeps what it has learnt.
@@ -53,6 +55,7 @@ pub(super) struct View {
     has_used_saved_brokers: AtomicBool,
     pub monitor: Monitor,
     lanes: Budget,
+    memory: Memory,
 }
 
 impl View {
@@ -72,6 +75,7 @@ impl View {
             has_used_saved_brokers: AtomicBool::new(false),
             monitor: Monitor::default(),
             lanes: Budget::default(),
+            memory: Memory::load(settings),
         });
         let mut views = lock(&VIEWS);
         find(&views).unwrap_or_else(|| {
@@ -122,6 +126,11 @@ impl View {
 
     pub fn lane_permit(&self) -> Option<Permit> {
         self.lanes.permit(self.max_lanes())
+    }
+
+    /// Call this when a broker has rejected a lane.
+    pub fn note_connection_limit(&self) {
+        self.memory.note_limit(self.lanes.connected(), SystemTime::now());
     }
 
     /// The configured and the learnt addresses, the most promising first.
@@ -211,7 +220,11 @@ impl View {
 
     /// The faults in recent metadata, the most severe first.
     pub fn faults(&self) -> Vec<Fault> {
-        self.topology().faults(&self.settings, Instant::now())
+        let mut faults = self.topology().faults(&self.settings, Instant::now());
+        if self.monitor.has_rejected_client() {
+            faults.iter_mut().for_each(Fault::add_limit_hint);
+        }
+        faults
     }
 
     /// A broker or proxy can send its clients back to the configured addresses (KIP-1102).
@@ -246,7 +259,8 @@ impl View {
 
     /// Each client has at most one connection to a broker.
     fn max_lanes(&self) -> usize {
-        self.settings.max_connections().saturating_sub(self.monitor.clients().max(USUAL_CLIENTS))
+        let configured = self.settings.max_connections().saturating_sub(self.monitor.clients().max(USUAL_CLIENTS));
+        self.memory.max_lanes(SystemTime::now()).map_or(configured, |learnt| learnt.min(configured))
     }
 
     fn report_refusal(&self, reason: String) {

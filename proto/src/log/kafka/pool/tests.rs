@@ -121,6 +121,19 @@ fn refused_lanes_are_no_error() {
 }
 
 #[test]
+fn lanes_leave_connections_for_others_at_the_limit_of_a_broker() {
+    const LIMIT: usize = 12;
+    let mut setup = Setup::new(1, 0, 16);
+    setup.proxy.limit_to(LIMIT);
+    setup.demand(15);
+    setup.wait_for_lanes(|_| setup.proxy.rejections() > 0 && setup.proxy.connections() <= LIMIT - 5);
+    let neighbour = KafkaLog::connect(KafkaSettings::new(format!("localhost:{}", setup.proxy.port), "t")).unwrap();
+    block_on(neighbour.append(Topic::Requests, 0, Bytes::new())).unwrap();
+    assert_eq!(setup.transfer(1, &mut StdRng::seed_from_u64(1), |_, _| {}), 0);
+    assert!(setup.lanes().iter().sum::<usize>() <= LIMIT - 8, "{:?}", setup.lanes());
+}
+
+#[test]
 fn the_setting_limits_all_connections_together() {
     for (max_connections, expected) in [(1, [0, 0]), (11, [3, 3])] {
         let mut setup = Setup::new(1, 15, max_connections);

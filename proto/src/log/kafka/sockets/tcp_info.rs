@@ -38,6 +38,8 @@ pub struct TcpInfo {
 
 impl TcpInfo {
     pub const ESTABLISHED: u8 = 1;
+    const CLOSE: u8 = 7;
+    const CLOSE_WAIT: u8 = 8;
 
     /// `None` if the kernel lacks the counters, or leaves them at zero as some sandboxes do.
     pub fn of(socket: &OwnedFd) -> Option<TcpInfo> {
@@ -52,6 +54,11 @@ impl TcpInfo {
     /// The end of the stream counts as one byte.
     pub fn has_reply(&self) -> bool {
         self.bytes_received > 1
+    }
+
+    /// Whether the peer has completed the handshake, which counts as one byte, and then closed without a reply.
+    pub fn is_rejected(&self) -> bool {
+        self.bytes_acked > 0 && !self.has_reply() && [TcpInfo::CLOSE, TcpInfo::CLOSE_WAIT].contains(&self.state)
     }
 
     /// The traffic since the connection opened.

@@ -61,6 +61,11 @@ impl Monitor {
         lock(&self.state).trouble_at = Some(Instant::now());
     }
 
+    /// Whether a broker has just closed a client's new connection without a reply.
+    pub fn has_rejected_client(&self) -> bool {
+        self.members().iter().any(|member| member.callbacks.sockets.is_rejected())
+    }
+
     /// Keeps the metadata current even without trouble, at the cost of one connection.
     pub fn probe_always(&self) {
         self.probes_always.store(true, Ordering::Relaxed);

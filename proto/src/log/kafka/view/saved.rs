@@ -4,6 +4,7 @@
 //! only after the login, so a login that exposes its secret to an unverified broker never uses the file.
 
 use super::{KafkaSettings, properties};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -25,20 +26,28 @@ pub(super) struct SavedBrokers {
 }
 
 pub(super) fn load(settings: &KafkaSettings) -> Option<SavedBrokers> {
-    let path = path(settings)?;
-    let found = path.metadata().ok().filter(|found| found.is_file() && is_own(found))?;
-    let saved: SavedBrokers = serde_json::from_str(&crate::text::read_file(path, MAX_FILE_BYTES).ok()?).ok()?;
-    let is_recent = found.modified().ok()?.elapsed().unwrap_or_default() < MAX_AGE;
-    (is_recent && saved.checksum == checksum(settings, &saved.cluster_id, &saved.addresses)).then_some(saved)
+    let saved: SavedBrokers = read(path(settings)?)?;
+    (saved.checksum == checksum(settings, &saved.cluster_id, &saved.addresses)).then_some(saved)
 }
 
 pub(super) fn store(settings: &KafkaSettings, cluster_id: String, mut addresses: Vec<String>) {
     let Some(path) = path(settings) else { return };
+    addresses.truncate(MAX_ADDRESSES);
+    write(path, &SavedBrokers { checksum: checksum(settings, &cluster_id, &addresses), cluster_id, addresses });
+}
+
+/// The content of a cache file, if it is recent and this user's own.
+pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    let found = path.metadata().ok().filter(|found| found.is_file() && is_own(found))?;
+    let saved = serde_json::from_str(&crate::text::read_file(path, MAX_FILE_BYTES).ok()?).ok()?;
+    (found.modified().ok()?.elapsed().unwrap_or_default() < MAX_AGE).then_some(saved)
+}
+
+/// Replaces a cache file, if its directory is this user's own.
+pub(super) fn write(path: &Path, saved: &impl Serialize) {
     if !path.parent().is_some_and(|dir| dir.metadata().is_ok_and(|dir| is_own(&dir))) {
         return;
     }
-    addresses.truncate(MAX_ADDRESSES);
-    let saved = SavedBrokers { checksum: checksum(settings, &cluster_id, &addresses), cluster_id, addresses };
     let temporary = path.with_extension(format!("{:x}.new", u64::from_le_bytes(crate::random::random())));
     let write = || -> io::Result<()> {
         File::options()
@@ -46,11 +55,11 @@ pub(super) fn store(settings: &KafkaSettings, cluster_id: String, mut addresses:
             .create_new(true)
             .mode(0o600)
             .open(&temporary)?
-            .write_all(&serde_json::to_vec(&saved)?)?;
+            .write_all(&serde_json::to_vec(saved)?)?;
         fs::rename(&temporary, path)
     };
     if let Err(error) = write() {
-        tracing::debug!("cannot save the brokers in {}: {error}", path.display());
+        tracing::debug!("cannot save {}: {error}", path.display());
         let _ = fs::remove_file(&temporary);
     }
 }
