@@ -38,7 +38,7 @@ use std::ops::Range;
 use world::{Outcome, run};
 
 const DEFAULT_SEEDS: u64 = 60;
-const REGRESSION_SEEDS: [u64; 3] = [817, 901, 1557];
+const REGRESSION_SEEDS: [u64; 4] = [340, 817, 901, 1557];
 const SEARCHED_SEEDS: u64 = 400;
 /// The failures of each rule that are shrunk and shown.
 const DEFAULT_SHOWN: u64 = 2;

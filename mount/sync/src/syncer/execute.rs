@@ -48,6 +48,13 @@ impl Syncer<'_> {
             let done = |action: &Action, result: Result<Update>| match result {
                 Err(error) if error.is::<InBackground>() => retries.suspend(&action.path),
                 Err(error) => {
+                    // Only a scan of both paths can repeat the guess. Any other would delete the old name.
+                    if let Step::Rename { from, .. } = &action.step
+                        && items[from].is_guessed_move
+                        && !error.is::<Busy>()
+                    {
+                        survey.unfinished.add(from.clone(), action.path.clone());
+                    }
                     retries.fail(&action.path, &error, transfers.duration(&action.path).unwrap_or(started.elapsed()))
                 }
                 Ok(update) => {
@@ -119,6 +126,7 @@ impl Syncer<'_> {
         if is_vacant && source.before(Side::Local).is_some_and(|node| node.is_dir()) {
             only.leave(from);
         }
+        self.survey.unfinished.follow(from, &to);
         self.survey.freshness.moved(from, &to, source.is_pruned);
         self.monitor.events.rescan(to);
     }

@@ -68,7 +68,7 @@ impl Unfinished {
 
     /// Records the moves that the plan leaves unfinished. Returns the sources whose targets newly cannot be uploaded.
     pub fn planned(&mut self, scope: &Scope, items: &Items, plan: &Plan, moves: Vec<Move>) -> Vec<RelPath> {
-        self.sources.retain(|_, from| !scope.covers(from));
+        self.sources.retain(|_, from| !scope.covers(from) || from.is_within_any(&plan.deferred));
         let earlier = BTreeSet::from_iter(self.stuck.extract_if(.., |from| scope.covers(from)));
         let mut new = Vec::new();
         for Move { side, from, to, .. } in moves {
@@ -83,6 +83,18 @@ impl Unfinished {
             self.sources.insert(to, from);
         }
         new
+    }
+
+    /// Makes a move that the server has refused an upload, followed by a deletion.
+    pub fn add(&mut self, from: RelPath, to: RelPath) {
+        self.sources.insert(to, from);
+    }
+
+    /// Follows the rename of a source, or of a directory above it.
+    pub fn follow(&mut self, from: &RelPath, to: &RelPath) {
+        for source in self.sources.values_mut().filter(|source| source.is_within(from)) {
+            *source = source.moved(from, to);
+        }
     }
 
     pub fn source_of(&self, target: &RelPath) -> Option<&RelPath> {
