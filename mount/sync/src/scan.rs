@@ -14,8 +14,8 @@ use crate::local::conflict::is_conflict_copy;
 use crate::local::git::{self, Index};
 use crate::local::{Disk, RuleFile, RuleKind, Rules, hash_blocks, is_mountpoint, is_open_for_writing, modes, stat};
 use crate::model::{
-    Base, Busy, Direction, FileId, GIT_MARKER, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope,
-    Side, Sketch, Skip, Stamp, is_reserved,
+    Base, Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope, Side, Sketch,
+    Skip, Stamp, is_reserved,
 };
 use crate::plan::renames;
 use crate::privacy::{
@@ -387,7 +387,7 @@ impl Scanner<'_> {
     /// Whether the directory is a project that has moved away from a marker which still exists.
     fn has_left_marker(&self, dir: &RelPath, id: FileId) -> bool {
         self.withheld.memory.former_project(id, dir).is_some_and(|former| {
-            former.parent().ancestry().any(|above| self.disk.join(&above).join(GIT_MARKER).exists())
+            !git::has_marker(self.disk, dir) && former.parent().ancestry().any(|it| git::has_marker(self.disk, &it))
         })
     }
 
@@ -480,7 +480,7 @@ impl Scanner<'_> {
             is_new = !content.sketch.samples().is_empty();
         }
         if content.index_digest.is_none() && path.may_be_git_index() {
-            content.index_digest = Index::digest_of(path, &self.disk.join(path), base.nodes.local);
+            content.index_digest = Index::digest_of(self.disk, path, base.nodes.local);
             is_new |= content.index_digest.is_some();
         }
         is_new
@@ -540,7 +540,15 @@ impl Scanner<'_> {
             }
             match error.map_or_else(|| Ok(!self.accept_refresh(path, &mut item) && self.is_edited(path, &item)?), Err) {
                 Ok(true) if self.found.invalid_rules.contains(path) => item.skip = Some(Skip::Unreadable),
-                Ok(is_edited) => item.is_edited = is_edited,
+                Ok(true) => item.is_edited = true,
+                Ok(false) => {
+                    // A split index has had no digest during its download, which came with that of its other half.
+                    let now = changed.filter(|_| item.is_unchanged(Side::Local));
+                    if let Some((base, now)) = item.base.as_mut().zip(now) {
+                        let digest = &mut base.content.index_digest;
+                        *digest = digest.or_else(|| Index::digest_of(self.disk, path, now));
+                    }
+                }
                 Err(error) => {
                     self.found.errors.push((path.clone(), error.into()));
                     item.skip = Some(Skip::Unreadable);
@@ -611,7 +619,7 @@ impl Scanner<'_> {
             && base.nodes.local.stamp != Stamp::Outdated
             && (now != base.nodes.local || now.is_recent())
             && git::is_beside_head(self.disk, path)
-            && Index::digest_of(path, &self.disk.join(path), now) == base.content.index_digest;
+            && Index::digest_of(self.disk, path, now) == base.content.index_digest;
         if is_refreshed {
             base.nodes.local.mtime = now.mtime;
         }

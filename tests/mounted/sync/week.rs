@@ -122,13 +122,18 @@ impl Week {
         self.user.sh(&format!("{TOOLS}; cd {dir}; {script}"));
     }
 
-    /// Sync must leave the result of the script as it is, and bring it to the other machines.
+    /// Sync must add nothing but a repository's marker to the result of the script, and bring it to the other machines.
     fn step(&self, machine: &str, script: &str) {
         let private = self.private_files();
         self.run(machine, script);
-        let result = self.user.tree(machine);
+        let tree = || {
+            let mut tree = self.user.tree(machine);
+            tree.retain(|path, _| !path.ends_with(".git/.kfsignore-git"));
+            tree
+        };
+        let result = tree();
         self.check(machine, &private);
-        assert!(self.user.tree(machine) == result, "sync has changed the result of: {script}");
+        assert!(tree() == result, "sync has changed the result of: {script}");
     }
 
     /// Waits until all machines agree with `source`. The others must still have their `private` files.

@@ -53,7 +53,7 @@ impl Executor<'_> {
         if remote.stamp != scanned.stamp {
             self.await_close(item).await?;
         }
-        let local_digest = compared.and_then(|local| Index::digest_of(path, &self.disk.join(path), local));
+        let local_digest = compared.and_then(|local| Index::digest_of(self.disk, path, local));
         let keep = |nodes, content| Ok(Outcome::Done(Update::Set(path.clone(), Box::new(Base { nodes, content }))));
         let Some(staged) = copy else {
             // With this base, the next round copies the remote time.
@@ -62,7 +62,7 @@ impl Executor<'_> {
             return keep(nodes, Content { index_digest: local_digest, ..content });
         };
         let new = stat(&staged.0)?;
-        content.index_digest = Index::digest_of(path, &staged.0, new);
+        content.index_digest = Index::digest_of_copy(self.disk, path, &staged.0, new);
         if let Some(local) = compared.filter(|_| content.index_digest.is_some() && git::is_beside_head(self.disk, path))
         {
             if content.index_digest == local_digest {

@@ -3,11 +3,13 @@
 mod index;
 mod repository;
 
-pub use index::{Index, MAX_INDEX_BYTES};
+pub use index::{Index, MAX_INDEX_BYTES, SHARED_INDEX};
 pub use repository::{Repository, inside};
 
 use super::disk::{self, Disk};
-use crate::model::{BUILD_EXTENSIONS, GIT_IGNORE_FILE, IGNORE_FILE, RelPath, has_extension, is_build_name};
+use crate::model::{
+    BUILD_EXTENSIONS, DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, IGNORE_FILE, RelPath, has_extension, is_build_name,
+};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -44,6 +46,12 @@ fn has_checked_out_rules(path: &Path) -> bool {
 /// Whether git is at work, or has written its index since a missing file was last seen.
 pub fn may_have_removed(repository: &Path, seen: SystemTime) -> bool {
     repository.join("index.lock").exists() || mtime(&repository.join("index")) >= Some(seen)
+}
+
+/// Whether the directory or its `.git` has the marker.
+pub fn has_marker(disk: &Disk, dir: &RelPath) -> bool {
+    let dir = disk.join(dir);
+    dir.join(GIT_MARKER).exists() || dir.join(DOT_GIT).join(GIT_MARKER).exists()
 }
 
 /// Whether the entry is in the directory of a repository or of a further work tree, as an index and its lock are.

@@ -1,4 +1,4 @@
-//! Decides which paths `.kfsignore` files exclude, and git's rules below a [`GIT_MARKER`].
+//! Decides which paths `.kfsignore` files exclude, and git's rules below its marker.
 
 mod pattern;
 #[cfg(test)]
@@ -6,7 +6,7 @@ mod tests;
 
 use super::Disk;
 use super::git::{self, Repository};
-use crate::model::{Busy, DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, IGNORE_FILE, Node, RelPath, originals};
+use crate::model::{Busy, DOT_GIT, GIT_IGNORE_FILE, IGNORE_FILE, Node, RelPath, originals};
 use anyhow::{Result, anyhow, ensure};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use kfs_sys::text::printable;
@@ -70,9 +70,9 @@ impl Rules {
 
     /// Adds the ignore files of a local directory. Returns each with its path, in the order of `files`.
     pub fn enter(&mut self, disk: &Disk, dir: &RelPath) -> Vec<(RelPath, Result<RuleFile>)> {
-        let [marker, git, own] = [GIT_MARKER, GIT_IGNORE_FILE, IGNORE_FILE].map(|name| dir.join(name.as_bytes()));
+        let [git, own] = [GIT_IGNORE_FILE, IGNORE_FILE].map(|name| dir.join(name.as_bytes()));
         self.descend(dir);
-        self.obeys_git = self.obeys_git || disk.assumes_git_marker || disk.join(&marker).exists();
+        self.obeys_git = self.obeys_git || disk.assumes_git_marker || git::has_marker(disk, dir);
         let mut files = Vec::new();
         if let Some(repository) = self.obeys_git.then(|| Repository::at(disk, dir)).flatten() {
             let name = git::inside(disk, &repository.exclude_file).unwrap_or_else(|| dir.join(DOT_GIT.as_bytes()));

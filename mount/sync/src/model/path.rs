@@ -102,6 +102,16 @@ impl RelPath {
         RULE_FILES.iter().any(|name| name.as_bytes() == self.name())
     }
 
+    /// The directory whose rules the file can change. A marker in `.git` applies to the work tree.
+    pub fn ruled_dir(&self) -> Option<RelPath> {
+        let dir = self.may_have_rules().then(|| self.parent())?;
+        Some(if self.name() == GIT_MARKER.as_bytes() && dir.is_dot_git() { dir.parent() } else { dir })
+    }
+
+    pub fn is_dot_git(&self) -> bool {
+        self.name() == DOT_GIT.as_bytes()
+    }
+
     pub fn is_ignore_file(&self) -> bool {
         self.name() == IGNORE_FILE.as_bytes()
     }
@@ -145,7 +155,9 @@ pub struct Scope {
 impl Scope {
     /// Leaves out a directory's content, unless the directory turns out to be new, gone or replaced.
     pub fn add_entry(&mut self, path: RelPath) {
-        if path.may_have_rules() || self.entries.len() >= MAX_SCOPE_PATHS {
+        if let Some(dir) = path.ruled_dir() {
+            self.add_tree(dir);
+        } else if self.entries.len() >= MAX_SCOPE_PATHS {
             self.add_tree(path.parent());
         } else if !path.is_root() {
             self.entries.insert(path);
@@ -153,7 +165,7 @@ impl Scope {
     }
 
     pub fn add_tree(&mut self, path: RelPath) {
-        self.trees.insert(if path.may_have_rules() { path.parent() } else { path });
+        self.trees.insert(path.ruled_dir().unwrap_or(path));
     }
 
     pub fn add_everything(&mut self) {

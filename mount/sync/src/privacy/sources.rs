@@ -1,7 +1,7 @@
 //! Tracks the files that rules come from, so that no transfer overtakes a change of its rules.
 
 use crate::local::Disk;
-use crate::model::{GIT_IGNORE_FILE, Items, RelPath, Scope, Side, Skip};
+use crate::model::{GIT_IGNORE_FILE, GIT_MARKER, Items, RelPath, Scope, Side, Skip};
 use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -43,7 +43,7 @@ impl Sources {
     pub fn governed_by<'a>(&'a self, path: &'a RelPath) -> impl Iterator<Item = RelPath> + 'a {
         let linked = self.links.iter().filter(|(_, targets)| targets.iter().any(|target| target.is_within(path)));
         let is_unused = path.name() == GIT_IGNORE_FILE.as_bytes() && !self.obeys_git(path);
-        linked.map(|(dir, _)| dir.clone()).chain((path.may_have_rules() && !is_unused).then(|| path.parent()))
+        linked.map(|(dir, _)| dir.clone()).chain(path.ruled_dir().filter(|_| !is_unused))
     }
 
     pub fn obeys_git(&self, path: &RelPath) -> bool {
@@ -56,7 +56,9 @@ impl Sources {
         let dirs = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
         for (path, item) in items.iter_mut().filter(|(_, item)| item.now.remote.is_none() && item.base.is_some()) {
             let is_file = item.now.local.is_some_and(|node| !node.is_dir()) && frozen != Some(Side::Local);
-            item.covers_files = is_file && self.governed_by(path).any(|dir| dirs.contains(&dir));
+            // A needless marker must not keep a deleted `.git` alive.
+            let is_needed = |dir: &RelPath| !path.parent().is_dot_git() || self.git_dirs.contains(dir);
+            item.covers_files = is_file && self.governed_by(path).any(|dir| dirs.contains(&dir) && is_needed(&dir));
         }
     }
 
@@ -74,7 +76,10 @@ impl Sources {
             // A source waits only for those of higher directories.
             let waits = |subject: RelPath| !subject.is_root() && subject.parent().is_within_any(&dirs);
             let is_transfer = matches!(step, Step::Copy(_) | Step::Compare | Step::Mkdir(_));
-            !is_transfer || !self.governed_by(path).chain([path.clone()]).all(waits)
+            // The directory that a source arrives in waits like that source.
+            let inner = (*step == Step::Mkdir(Side::Local)).then(|| path.join(GIT_MARKER.as_bytes()));
+            let source = inner.filter(|marker| path.is_dot_git() && self.awaited.contains(marker));
+            !is_transfer || !self.governed_by(source.as_ref().unwrap_or(path)).chain([path.clone()]).all(waits)
         });
     }
 }

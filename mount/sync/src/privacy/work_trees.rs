@@ -2,7 +2,7 @@
 
 use crate::local::Disk;
 use crate::local::git::{Repository, inside};
-use crate::model::{DOT_GIT, Hash, RelPath, Scope, Side, hash};
+use crate::model::{Hash, RelPath, Scope, Side, hash};
 use crate::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,7 @@ impl WorkTrees {
     /// The work trees that use an exclude file, also if their `.git` has not arrived yet.
     fn governed_by(&self, file: &RelPath) -> Vec<RelPath> {
         let known = self.known.iter().filter(|(_, tree)| tree.exclude_file.as_ref() == Some(file));
-        let around = file.ancestry().find(|dir| dir.name() == DOT_GIT.as_bytes()).map(|dir| dir.parent());
+        let around = file.ancestry().find(RelPath::is_dot_git).map(|dir| dir.parent());
         known.map(|(dir, _)| dir.clone()).chain(around).collect()
     }
 }

@@ -40,7 +40,7 @@ impl Namespaces {
             None => join(&self.remote_root, path.as_path().as_os_str()),
         };
         let file = disk.locate(path)?;
-        let digest = Index::digest_of(path, &file, local);
+        let digest = Index::digest_of(disk, path, local);
         let mut versions = versions::of_path(tree, &in_tree).await?;
         versions.retain(|it| {
             let may_be_refreshed = digest.is_some() && it.attr.size <= MAX_INDEX_BYTES;
@@ -57,7 +57,7 @@ impl Namespaces {
                 let mut bytes = Vec::new();
                 past.read_blocks(path, old, |block| bytes.extend(block)).await?;
                 match digest {
-                    Some(digest) => Index::parse(&bytes).is_some_and(|index| index.digest == digest),
+                    Some(digest) => Index::parse(&bytes, &file).is_some_and(|index| index.digest == digest),
                     None => hash_blocks(&file, local)? == [hash(&bytes)],
                 }
             };

@@ -84,5 +84,5 @@ async fn read_both(
     let local = paths(Index::read(&disk.locate(path).ok()?)?);
     let mut bytes = Vec::new();
     remote.of(nodes.remote.ino()).read_blocks(path, nodes.remote, |block| bytes.extend(block)).await.ok()?;
-    Some(Sides { local, remote: paths(Index::parse(&bytes)?) })
+    Some(Sides { local, remote: paths(Index::parse(&bytes, &disk.join(path))?) })
 }

@@ -4,6 +4,7 @@
 //! objects that one machine has pruned while the other built on them.
 
 use crate::local::conflict::GIT_MARK;
+use crate::local::git::{Index, SHARED_INDEX};
 use crate::local::{Disk, disk};
 use crate::model::{Items, RelPath, Side, Sides, hash};
 use crate::plan::{Action, Step};
@@ -87,6 +88,14 @@ impl Repositories<'_> {
             if self.items.get(&part("HEAD").0).is_some_and(|head| head.now[side.other()].is_none()) {
                 needed.insert((repository, side));
             }
+        }
+        // Git expires the shared half of a split index, which another machine's refreshed index may still use.
+        let deleted = actions.iter().filter(|action| action.step == Step::Delete(Side::Local));
+        for Action { path, .. } in deleted.filter(|action| action.path.name().starts_with(SHARED_INDEX.as_bytes())) {
+            let index = path.parent().join(b"index");
+            let is_used = actions.iter().all(|action| action.path != index)
+                && Index::read(&self.disk.join(&index)).is_some_and(|it| it.shared_file == Some(self.disk.join(path)));
+            needed.extend(is_used.then(|| (path.clone(), Side::Local)));
         }
         let mut kept = Vec::new();
         for action in actions.iter_mut().filter(|_| !needed.is_empty()) {

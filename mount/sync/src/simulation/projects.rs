@@ -27,6 +27,43 @@ fn the_marker_follows_a_project_into_a_share() {
 }
 
 #[test]
+fn a_repository_keeps_its_rules_in_a_folder_without_a_marker() {
+    for keeps_running in [false, true] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("cd work; touch .kfsignore-git; {PROJECT}; cd app; git init -q --template=; git add ."));
+            laptop.sync().await;
+            assert_eq!(laptop.sh("git -C work/app status --porcelain"), "A  .gitignore\n");
+            // Sync sees no move: the project leaves the folder, and a copy returns to a share.
+            laptop.sh("mv work/app ..; rm work/.kfsignore-git");
+            laptop.sync().await;
+            laptop.sh("cp -r ../app team/");
+            assert_eq!(laptop.sync().await.named(), []);
+            laptop.device = laptop.other_device(User::Bob);
+            laptop.sh("mkdir app; echo secret >app/env; echo code >app/main");
+            let status = if keeps_running { laptop.settle().await.unwrap() } else { laptop.sync().await };
+            assert_eq!(status.named(), []);
+            laptop.sh("git -C app fsck");
+            let server = laptop.server().await;
+            assert!(server.contains("app/main=code") && !server.contains("secret"), "{server}");
+        });
+    }
+}
+
+#[test]
+fn a_repositorys_marker_does_not_undo_its_deletion() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("touch .kfsignore-git; {PROJECT}; cd app; git init -q --template=; git add ."));
+        let mut other = laptop.other_device(User::Alice);
+        for script in ["true", "true", "true", "rm -rf app/.git", "true", "true"] {
+            laptop.sh(script);
+            assert_eq!(laptop.sync().await.named(), []);
+            laptop.switch(&mut other);
+        }
+        laptop.sh("test ! -e app/.git -a ! -e ../other/app/.git -a -e app/env");
+    });
+}
+
+#[test]
 fn a_new_share_gets_the_marker_before_its_owner_syncs_again() {
     Laptop::test(async |laptop| {
         laptop.sh("touch .kfsignore-git");

@@ -82,6 +82,35 @@ fn a_refresh_by_a_mount_or_an_earlier_release_loses_against_a_commit() {
 }
 
 #[test]
+fn a_refresh_of_a_split_index_is_no_change() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!(
+            "touch .kfsignore-git; {START}; echo 1 >.gitignore; git config core.splitIndex true
+            git update-index --split-index"
+        ));
+        let mut other = laptop.other_device(User::Alice);
+        // This stands for git's expiry of the file that only the other machine uses.
+        const EXPIRE: &str =
+            "cd app; find .git -name 'sharedindex.*' ! -path $(git rev-parse --shared-index-path) -delete";
+        for script in ["true", "true", "true", LOOK, "true", "true", EXPIRE, "true", "true", LOOK] {
+            laptop.sh(script);
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh(&format!("{TOOLS}; commit offline"));
+        let expected = laptop.sh(STATE);
+        laptop.switch(&mut other);
+        laptop.sh(&format!("touch app/2; {LOOK}"));
+        for _ in 0..3 {
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        laptop.switch(&mut other);
+        assert_eq!(laptop.sh(STATE), expected);
+    });
+}
+
+#[test]
 fn concurrent_work_leaves_every_commit_reachable() {
     const PRUNE: &str = "git branch -qD old; git reflog expire --expire=now --all; git gc -q --prune=now; commit one";
     for works in [
