@@ -37,6 +37,8 @@ use std::thread::Thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// How long librdkafka's threads may take to carry out a purge, which does not block.
+const PURGE_DELAY_MS: u64 = 1000;
 /// The size limit of a producer's queued and in-flight records. Beyond it, appends fail at once.
 const QUEUE_KIB: &str = "131072";
 /// The corresponding limit on the number of records.
@@ -64,6 +66,8 @@ pub(super) struct Producer {
     running: RwLock<Option<Arc<Running>>>,
     /// The number of [purges](Self::purge). Lock order: this, then `running`.
     purges: RwLock<u64>,
+    /// Until then, the last purge can still catch records that were appended after it.
+    purge_ends_ms: AtomicU64,
     lanes: Lanes,
 }
 
@@ -155,6 +159,7 @@ impl Producer {
             view,
             running: RwLock::default(),
             purges: RwLock::default(),
+            purge_ends_ms: AtomicU64::new(0),
             lanes: Lanes::new(cluster),
         })
     }
@@ -231,6 +236,7 @@ impl Producer {
     pub(super) fn purge(&self) {
         let mut purges = self.purges.write().unwrap_or_else(PoisonError::into_inner);
         *purges += 1;
+        self.purge_ends_ms.store(monotonic_ms() + PURGE_DELAY_MS, Ordering::Relaxed);
         if let Some(running) = &*self.running.read().unwrap_or_else(PoisonError::into_inner) {
             purge(&running.producer);
         }
@@ -270,6 +276,13 @@ impl Producer {
         }
         self.send(&receipt.cluster.clone(), receipt, value);
         None
+    }
+
+    /// Whether a purged record may be one that no caller has aborted.
+    fn resends_purged(&self, receipt: &Receipt, callbacks: &Callbacks) -> bool {
+        self.is_bulk
+            || self.view.is_outdated(callbacks)
+            || receipt.appended_ms < self.purge_ends_ms.load(Ordering::Relaxed)
     }
 
     /// The open client, unless it is outdated or has been idle for too long.
@@ -556,7 +569,7 @@ impl ProducerContext for Delivery {
         let is_purged = matches!(code, Some(Some(RDKafkaErrorCode::PurgeQueue | RDKafkaErrorCode::PurgeInflight)));
         if code.is_some()
             && let Some(owner) = self.owner.upgrade()
-            && (self.callbacks.is_lane() || is_purged && (owner.is_bulk || owner.view.is_outdated(&self.callbacks)))
+            && (self.callbacks.is_lane() || is_purged && owner.resends_purged(&receipt, &self.callbacks))
         {
             if !is_purged {
                 receipt.order = Order::Kept;
