@@ -29,14 +29,20 @@ pub struct ServerMetrics {
     data: PathBuf,
     /// Unset while the server opens its data directory.
     server: OnceLock<(Probe, Backlog)>,
+    /// The pages have no login, so only this machine may see file names.
+    is_loopback: bool,
     /// From the last examination, so that a health page asks the server only once.
     damaged_files: Mutex<Vec<UnreadableFile>>,
 }
 
 impl ServerMetrics {
     pub fn serve(address: SocketAddr, data: &Path) -> io::Result<Arc<ServerMetrics>> {
-        let metrics =
-            Arc::new(ServerMetrics { data: data.to_owned(), server: OnceLock::new(), damaged_files: Mutex::default() });
+        let metrics = Arc::new(ServerMetrics {
+            data: data.to_owned(),
+            server: OnceLock::new(),
+            is_loopback: address.ip().is_loopback(),
+            damaged_files: Mutex::default(),
+        });
         Endpoint::bind(address)?.serve(metrics.clone())?;
         TRAFFIC.add("up", 0);
         TRAFFIC.add("down", 0);
@@ -119,7 +125,7 @@ impl Source for ServerMetrics {
         let throttled = "a Kafka quota throttles this server; ask for a higher one";
         warnings.extend(incidents::last_throttle().map(|_| throttled.to_owned()));
         let damaged = self.damaged_files.lock().unwrap_or_else(PoisonError::into_inner);
-        warnings.extend(damaged.iter().map(ToString::to_string));
+        warnings.extend(damaged.iter().filter(|_| self.is_loopback).map(ToString::to_string));
         warnings
     }
 }
@@ -133,7 +139,7 @@ fn role_and_warning(progress: &Progress) -> &'static str {
     }
     match progress.condition.problems().next() {
         Some(Problem::DiskHangs) => page!("\nwarning: the disk does not respond"),
-        Some(Problem::Damaged) => page!("\nwarning: no running server can repair the damaged files below"),
+        Some(Problem::Damaged) => page!("\nwarning: no running server can repair some files; see `kfs-server status`"),
         Some(Problem::OtherKey) => page!("\nwarning: a second cluster or a command uses these topics with another key"),
         Some(Problem::Full | Problem::LowDisk) => page!("\nwarning: this server is low on space; enlarge its storage"),
         Some(Problem::Lagging) => page!("\nwarning: this server is over 30 s behind the log; check its load and link"),

@@ -163,7 +163,7 @@ fn a_series_reads_all_shared_content_within_its_length_and_says_how_much() {
     assert!(night().stderr.contains("is damaged"));
     check().finish().unwrap();
     let lowered = run("kfs-server backup series --keep 1 --data data").finish().unwrap();
-    assert!(lowered.stderr.contains("deletes up to 2 of the 2 backups"), "{lowered:?}");
+    assert!(lowered.stderr.contains("deletes up to 2 of the 2 intact backups"), "{lowered:?}");
 }
 
 #[test]
@@ -197,6 +197,9 @@ fn no_copy_takes_a_running_servers_last_space() {
         assert!(error.code() == 1 && error.stderr.contains("would run low"), "{error:?}");
         assert!(free_bytes() > 81 << 20, "{command} has left its output");
     }
+    let own = run("mv data/packs/index.redb data/packs/away; kfs-server bootstrap --data data").run().unwrap();
+    assert_eq!(own.code(), 1);
+    run("test -s data/state/0.redb; mv data/packs/away data/packs/index.redb").finish().unwrap();
     assert!(run("kfs-server doctor --data data").run().unwrap().text().contains("are on the server's own disk"));
 
     let again = run("rm disk/filler; kfs-server backup disk/nightly --keep 7 --data data").finish().unwrap();

@@ -77,6 +77,8 @@ test_server_guide() {
     sed -i '1i prefix = "restored"' "${server[1]}"
     guide Restore
     page=$setup KFS_CONFIG=${server[1]} guide 'by hand'
+    # The server starts in the background, and has yet to create its topics.
+    kfs-server status "${server[@]}"
     [[ $(kfs cat --credential alice.cred --prefix restored /note.txt) = hello ]]
 }
 

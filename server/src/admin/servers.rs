@@ -99,6 +99,9 @@ pub(crate) struct ServerWarning {
     pub server: String,
     pub message: String,
     pub fix: &'static str,
+    /// `doctor` fails for it.
+    #[serde(skip)]
+    pub is_severe: bool,
 }
 
 impl Admin {
@@ -127,16 +130,23 @@ impl Admin {
         if Feature::ServerConditions.is_in(status.version) {
             let record = AccountRecord::Conditions { replies_partition: self.replies_partition, report: None };
             for (server, condition) in self.repeat(0, &record, false, Some::<Conditions>).await? {
-                for (description, fix) in condition.problems().map(explain) {
+                for problem in condition.problems() {
+                    let (description, fix) = explain(problem);
+                    let is_severe = matches!(problem, Problem::Damaged | Problem::DiskHangs | Problem::OtherKey);
                     let message = format!("server {server} {description}");
-                    warnings.push(ServerWarning { server: server.to_string(), message, fix });
+                    warnings.push(ServerWarning { server: server.to_string(), message, fix, is_severe });
                 }
                 let server = server.to_string();
                 let is_active = status.servers.iter().any(|it| it.server == server && it.role == Role::Answering);
                 if is_active && condition.has(Problem::Damaged) && Feature::DamageReports.is_in(status.version) {
                     for file in self.damaged_files().await? {
                         let fix = "write it again from a backup, or delete it";
-                        warnings.push(ServerWarning { server: server.clone(), message: file.to_string(), fix });
+                        warnings.push(ServerWarning {
+                            server: server.clone(),
+                            message: file.to_string(),
+                            fix,
+                            is_severe: true,
+                        });
                     }
                 }
             }

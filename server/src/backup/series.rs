@@ -63,6 +63,12 @@ impl Series {
         Ok(backups)
     }
 
+    /// The number of backups of a cluster without damage.
+    pub fn count_intact(&self) -> Result<usize> {
+        let is_intact = |path: &PathBuf| Manifest::parse(path).is_ok_and(|manifest| manifest.damage.is_none());
+        Ok(self.newest_first()?.into_iter().filter(is_intact).count())
+    }
+
     /// Gives the finished backup its name.
     pub fn publish(&self, manifest: &Manifest) -> Result<PathBuf> {
         let mut time = DateTime::parse_from_rfc3339(&manifest.time)?;

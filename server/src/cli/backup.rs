@@ -132,7 +132,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status,
     let Some(keep) = *keep else { return report(dest, &write_backup(dest, base, &setting)?, *damaged_status) };
 
     let series = Series::open(dest, identity.clone(), keep)?;
-    confirm_lower_keep(series.newest_first()?.len(), keep, *yes)?;
+    confirm_lower_keep(series.count_intact()?, keep, *yes)?;
     let prune = |latest: Option<&Path>| -> Result<()> {
         for path in series.prune(latest)? {
             errln!("deleted the old backup {path:?}");
@@ -162,7 +162,7 @@ fn confirm_lower_keep(existing: usize, keep: NonZeroUsize, yes: bool) -> Result<
     if existing <= keep.get() {
         return Ok(());
     }
-    confirm_erasure(&format!("deletes up to {} of the {existing} backups", existing + 1 - keep.get()), yes)
+    confirm_erasure(&format!("deletes up to {} of the {existing} intact backups", existing + 1 - keep.get()), yes)
 }
 
 fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {

@@ -11,10 +11,10 @@ use crate::s3;
 use proto::log::kafka::{KafkaLog, acl, doctor};
 use proto::message::DiskSpace;
 use proto::print::report::Report;
-use rustix::fs::{Mode, OFlags, StatVfs};
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const FIX_CONFIG: &str = "correct the configuration file or the command line";
 const FIX_DATA: &str = "name the data directory with --data and run as its owner; `kfs-server init` creates one";
@@ -71,11 +71,11 @@ fn bucket(dir: &Path, identity: &Identity, report: &mut Report) {
 
 fn disk(dir: &Path, report: &mut Report) {
     const FIX: &str = "free space on that disk, or enlarge it";
-    let Some(stat) = probe(dir) else {
+    if hangs(dir) {
         let problem = format!("the disk of {} has not responded for {} s", dir.display(), DISK_TIMEOUT.as_secs());
         return report.problem("disk", problem, "check that disk and the kernel's log");
-    };
-    let stat = stat.map_err(|error| format!("cannot examine {}: {error}", dir.display()));
+    }
+    let stat = rustix::fs::statvfs(dir).map_err(|error| format!("cannot examine {}: {error}", dir.display()));
     let Some(stat) = report.require("disk", stat, FIX_DATA) else { return };
     if lacks_inodes(&stat) {
         let problem = format!("{} has no free inodes, so the server refuses writes", dir.display());
@@ -89,25 +89,31 @@ fn disk(dir: &Path, report: &mut Report) {
     }
 }
 
-/// Writes to the disk of `dir`, and measures it. `None` if the disk hangs.
-fn probe(dir: &Path) -> Option<rustix::io::Result<StatVfs>> {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    let dir = dir.to_owned();
-    std::thread::spawn(move || {
-        // Only the time matters. A full or read-only disk fails at once.
-        if let Ok(file) = rustix::fs::open(&dir, OFlags::TMPFILE | OFlags::WRONLY, Mode::RUSR) {
-            let _ = rustix::fs::fsync(file);
+/// Whether a write to the disk of `dir` does not return. Another process tries it, because a blocked thread would keep
+/// this one from exiting. A full or read-only disk fails at once.
+fn hangs(dir: &Path) -> bool {
+    let mut probe = Command::new("sh");
+    probe.args(["-c", r#"touch -c -- "$1" && sync -- "$1""#, "sh"]).arg(dir);
+    let Ok(mut probe) = probe.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() else {
+        return false;
+    };
+    let start = Instant::now();
+    while matches!(probe.try_wait(), Ok(None)) {
+        if start.elapsed() >= DISK_TIMEOUT {
+            return true;
         }
-        let _ = sender.send(rustix::fs::statvfs(&dir));
-    });
-    receiver.recv_timeout(DISK_TIMEOUT).ok()
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    false
 }
 
 fn servers(setting: &Setting, report: &mut Report) {
     let fix = "start `kfs-server run`; if it is running, read its log";
     let Some((status, warnings)) = report.require("server", status(setting), fix) else { return };
     report.ok("server", "the active server replies");
-    warnings.into_iter().for_each(|warning| report.warning("server", warning.message, warning.fix));
+    for ServerWarning { message, fix, is_severe, .. } in warnings {
+        if is_severe { report.problem("server", message, fix) } else { report.warning("server", message, fix) }
+    }
     for server in status.servers.iter().filter(|server| server.role == Role::Down) {
         let id = &server.server;
         let fix = format!("start it, or remove it with `kfs-server deregister {id}` unless it is a running backup");

@@ -38,7 +38,9 @@ pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
     if change != PolicyChange::default() {
         if let bytes @ 1.. = erased_bytes(&usage, quota, change) {
             let all = BinaryBytes(usage.status.unwrap_or_default().owner_bytes);
-            confirm_erasure(&format!("erases up to {} of {name}'s {all} of history", BinaryBytes(bytes)), args.yes)?;
+            // Whole versions expire, so the loss can far exceed the excess.
+            let excess = BinaryBytes(bytes);
+            confirm_erasure(&format!("erases up to all {all} of {name}'s history, to remove {excess}"), args.yes)?;
         }
         usage = connected(&setting, async |mut admin| admin.user_history(&name, change).await.with_context(failure))?;
     }
@@ -55,7 +57,7 @@ pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The most history that a change of the policy lets the server erase.
+/// The history that no longer fits after a change of the policy.
 fn erased_bytes(usage: &HistoryUsage, quota_bytes: Option<u64>, change: PolicyChange) -> u64 {
     let status = usage.status.unwrap_or_default();
     let is_less_protected = change.protect_ms.is_some_and(|ms| ms < status.protect_ms);

@@ -24,8 +24,10 @@ pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
     }
     let shares = connected(&setting, async |mut admin| {
         let shares = share_notes(&mut admin, &name).await?;
-        let Usage { bytes, inodes, .. } = admin.usage(&name).await?.1;
+        // The removal has the better error for an unknown user.
+        let usage = admin.usage(&name).await;
         admin.user_remove(&name).await?;
+        let Ok((_, Usage { bytes, inodes, .. })) = usage else { return Ok(shares) };
         let files = inodes.saturating_sub(1);
         errln!("kfs-server: {name} had {files} files and directories with {bytes} bytes, including shared folders");
         Ok(shares)

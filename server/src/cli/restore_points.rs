@@ -16,6 +16,9 @@ pub(super) struct ScheduleArgs {
     #[arg(long, value_name = "N", env = "KFS_RESTORE_POINT_COUNT", requires = "restore_point_interval")]
     #[arg(value_parser = clap::value_parser!(u16).range(..=1000))]
     restore_point_count: Option<u16>,
+    /// Do not ask on a terminal before a lower count deletes restore points.
+    #[arg(long)]
+    yes: bool,
 }
 
 impl ScheduleArgs {
@@ -31,7 +34,7 @@ impl ScheduleArgs {
         {
             confirm_erasure(
                 &format!("deletes up to {} of the {stored} restore points", stored - schedule.count),
-                false,
+                self.yes,
             )?;
         }
         Ok(Some(scheduler))

@@ -3,9 +3,8 @@
 use super::backup::shell_word;
 use super::{BROKERS_HINT, Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
-use crate::data::{self, Identity};
-use crate::disk::shared::{TargetDisk, WouldRunLow, delete_storage};
-use crate::packs::INDEX_FILE;
+use crate::data::{self, DataDir, Identity};
+use crate::disk::shared::{TargetDisk, WouldRunLow, stored_files};
 use crate::s3::Location;
 use crate::state_copy::receive::{CopyStats, take};
 use crate::{NewLog, ServerConfig};
@@ -104,12 +103,16 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
             eprint!("\r{} rows, {} chunks, {} MB", stats.rows, stats.chunks, stats.bytes / 1_000_000);
         }
     };
-    let had_content = setting.data.join("packs").join(INDEX_FILE).exists();
+    let was_empty = stored_files(&setting.data).is_empty();
+    let [rows, content] = ["state", "packs"].map(|name| TargetDisk::of(&setting.data.join(name), None));
     let copy = async { Ok(take(&config, log, runtime.handle().clone(), on_progress).await?) };
-    let stats = runtime.block_on(TargetDisk::of(&setting.data.join("packs"), None).guard(copy));
-    // Earlier content stays, because the source may have lost some of it.
-    if !had_content && stats.as_ref().is_err_and(|error| error.is::<WouldRunLow>()) {
-        delete_storage(&setting.data);
+    let stats = runtime.block_on(rows.guard(content.guard(copy)));
+    // Earlier files stay, because the source may have lost some of them. The lock shows that nobody else uses the rest.
+    if was_empty
+        && stats.as_ref().is_err_and(|error| error.is::<WouldRunLow>())
+        && let Ok(_lock) = DataDir::open_unfinished(&setting.data, setting.key_file.as_deref())
+    {
+        stored_files(&setting.data).iter().try_for_each(std::fs::remove_file)?;
     }
     if shown {
         proto::errln!("");

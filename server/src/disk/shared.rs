@@ -4,6 +4,7 @@
 
 use super::{Databases, Files, reserve_bytes};
 use anyhow::{Result, ensure};
+use rustix::fs::{Dev, makedev};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
@@ -34,10 +35,10 @@ impl TargetDisk {
     /// The disk of `target`, which need not exist. `data` is the directory of a server that this process may not see.
     pub fn of(target: &Path, data: Option<&Path>) -> TargetDisk {
         let target = std::path::absolute(target).unwrap_or_default();
-        let mut used = running_servers_files();
-        used.extend(data.into_iter().flat_map(storage_dirs));
-        let existing = target.ancestors().find(|dir| dir.exists());
-        TargetDisk { shared_dir: existing.filter(|dir| is_on_any(dir, &used)).map(Path::to_owned) }
+        let mut used = running_servers_devices();
+        used.extend(data.into_iter().flat_map(storage_dirs).filter_map(|dir| device(&dir)));
+        let is_used = |dir: &&Path| device(dir).is_some_and(|device| used.contains(&device));
+        TargetDisk { shared_dir: target.ancestors().find(|dir| dir.exists()).filter(is_used).map(Path::to_owned) }
     }
 
     pub fn is_shared(&self) -> bool {
@@ -84,18 +85,16 @@ pub(crate) fn backups_beside(data: &Path) -> Option<PathBuf> {
     let noted = fs::read_to_string(data.join(BACKUP_NOTE)).ok().map(PathBuf::from);
     let has_entries = |dir: &PathBuf| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     let packaged = Some(PathBuf::from(PACKAGED_BACKUPS)).filter(has_entries);
-    noted.into_iter().chain(packaged).find(|dest| is_on_any(dest, &storage_dirs(data)))
+    noted
+        .into_iter()
+        .chain(packaged)
+        .find(|dest| storage_dirs(data).iter().any(|dir| device(dir).is_some() && device(dir) == device(dest)))
 }
 
-/// Deletes the rows and the content in a data directory.
-pub(crate) fn delete_storage(dir: &Path) {
-    for storage in storage_dirs(dir) {
-        for file in fs::read_dir(storage).into_iter().flatten().flatten().filter(|file| !file.path().is_dir()) {
-            if let Err(error) = fs::remove_file(file.path()) {
-                tracing::warn!("cannot delete {:?}: {error}; delete it yourself", file.path());
-            }
-        }
-    }
+/// The files in which a data directory keeps its rows and its content.
+pub(crate) fn stored_files(data: &Path) -> Vec<PathBuf> {
+    let entries = storage_dirs(data).into_iter().flat_map(fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).filter(|path| !path.is_dir()).collect()
 }
 
 /// Either may be a mount point.
@@ -103,20 +102,40 @@ fn storage_dirs(data: &Path) -> [PathBuf; 2] {
     [data.join("state"), data.join("packs")]
 }
 
-fn is_on_any(path: &Path, others: &[PathBuf]) -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    device(path).is_some_and(|own| others.iter().any(|other| device(other) == Some(own)))
+fn device(path: &Path) -> Option<Dev> {
+    path.metadata().ok().map(|metadata| metadata.dev())
 }
 
-/// The descriptors of the databases that each `kfs-server run` has open, as far as this user can see them.
-fn running_servers_files() -> Vec<PathBuf> {
-    let is_server = |process: &PathBuf| {
-        let command = fs::read(process.join("cmdline")).unwrap_or_default();
-        let mut words = command.split(|byte| *byte == 0);
-        words.next().is_some_and(|program| program.ends_with(b"kfs-server")) && words.next() == Some(b"run")
-    };
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_database = |fd: &PathBuf| fd.read_link().is_ok_and(|file| file.extension().is_some_and(|end| end == "redb"));
-    let servers = entries("/proc".into()).filter(is_server);
-    servers.flat_map(|process| entries(process.join("fd"))).filter(is_database).collect()
+/// The disks on which some `kfs-server run` has locked or opened its databases.
+fn running_servers_devices() -> Vec<Dev> {
+    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    let mut devices = Vec::new();
+    for (process, locked) in locks.lines().filter_map(parse_lock).filter(|(process, _)| is_server(process)) {
+        devices.push(locked);
+        // btrfs and overlays show another device in `stat`. Only the server's user and root can see its descriptors.
+        let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_database = |fd: &PathBuf| fd.read_link().is_ok_and(|file| file.extension() == Some("redb".as_ref()));
+        devices.extend(descriptors.filter(is_database).filter_map(|fd| device(&fd)));
+    }
+    devices
+}
+
+/// The process and the device of a line such as `3: FLOCK ADVISORY WRITE 234 00:1f:191372 0 EOF`.
+fn parse_lock(line: &str) -> Option<(PathBuf, Dev)> {
+    let [_, "FLOCK", _, _, pid, file, ..] = Vec::from_iter(line.split_whitespace())[..] else { return None };
+    let mut numbers = file.split(':').map(|number| u32::from_str_radix(number, 16).ok());
+    Some((Path::new("/proc").join(pid), makedev(numbers.next()??, numbers.next()??)))
+}
+
+fn is_server(process: &Path) -> bool {
+    let command = fs::read(process.join("cmdline")).unwrap_or_default();
+    let mut words = command.split(|byte| *byte == 0);
+    words.next().is_some_and(|program| program.ends_with(b"kfs-server")) && words.next() == Some(b"run")
+}
+
+#[test]
+fn a_lock_names_its_process_and_device() {
+    let lock = parse_lock("3: FLOCK  ADVISORY  WRITE 234 103:1f:191372 0 EOF");
+    assert_eq!(lock, Some(("/proc/234".into(), makedev(259, 31))));
+    assert_eq!(parse_lock("1: OFDLCK ADVISORY  WRITE -1 00:1f:191372 0 EOF"), None);
 }

@@ -72,6 +72,14 @@ pub async fn delete(tree: &Tree, name: &str) -> Result<()> {
     Ok(())
 }
 
+/// The most that deleting a snapshot erases: the history that only snapshots keep, also in the user's shares.
+pub async fn pinned_bytes(tree: &Tree, name: &str) -> Result<u64> {
+    let pinned = async |session: &Session| anyhow::Ok(session.manage(HistoryRequest::Usage).await?.pinned_bytes);
+    // The deletion reports the shares that fail.
+    let parts = each_part(tree, name, async |_, session, _| pinned(session).await).await.unwrap_or_default();
+    Ok(pinned(&tree.session).await? + parts.iter().sum::<u64>())
+}
+
 /// The snapshots that may be deleted with a share: the user's own parts. `None` if it has any that must stay.
 pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<String>>> {
     let (snapshots, usage) = tokio::try_join!(share.snapshots(), share.manage(HistoryRequest::Usage))?;

@@ -11,7 +11,7 @@ use kfs_engines::history::when::{self, Moment, describe, local_time, version_id}
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
 use kfs_sys::text::{printable, shown};
-use proto::message::{FileKind, HistoryRequest, Op, Role, SessionOp, ShareInfo, Snapshot};
+use proto::message::{FileKind, Op, Role, SessionOp, ShareInfo, Snapshot};
 use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
@@ -116,7 +116,7 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
         }),
         SnapshotCommand::List { scope, json } => scope.run(false, async |tree| list(&tree.session, json).await),
         SnapshotCommand::Delete { scope, yes, name } => scope.run(true, async |tree| {
-            if let bytes @ 1.. = tree.session.manage(HistoryRequest::Usage).await?.pinned_bytes {
+            if let bytes @ 1.. = snapshots::pinned_bytes(tree, &name).await? {
                 confirm_erasure(
                     &format!("up to {} of versions that only snapshots keep", BinaryBytes(bytes)),
                     yes,
