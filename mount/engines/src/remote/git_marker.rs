@@ -26,10 +26,15 @@ pub async fn find_above(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Option
     Ok(try_join_all(lookups).await?.into_iter().flatten().last().map(|marker| marker.ino.namespace()))
 }
 
+/// Whether a directory above `path` has the marker.
+pub(crate) async fn is_below_marker(home: &Tree, path: &OsStr) -> Result<bool, RemoteError> {
+    Ok(find_above(home, &home.enter(path).await?, path).await?.is_some())
+}
+
 /// Gives `to`, a directory in a share, the marker that is above its origin `from`, unless the members already see one.
 /// Returns whether it has.
 pub(crate) async fn carry(home: &Tree, from: &OsStr, to: &OsStr) -> Result<bool, RemoteError> {
-    if find_above(home, &home.enter(from).await?, from).await?.is_none() {
+    if !is_below_marker(home, from).await? {
         return Ok(false);
     }
     let tree = home.enter(to).await?;

@@ -31,8 +31,13 @@ pub struct Grant {
 pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Reporter) -> Result<(ShareInfo, UserKey)> {
     let (Grant { role, name, .. }, session) = (grant, &home.session);
     let shares = session.shares().await?;
-    let (key, pin) = checked_key(home, grant, &shares).await?;
-    let (share, original) = match own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
+    let (checked, existing, is_below_marker) = tokio::join!(
+        checked_key(home, grant, &shares),
+        own_share(home, path, shares.iter().filter(|share| is_visible(share))),
+        git_marker::is_below_marker(home, path)
+    );
+    let (key, pin) = checked?;
+    let (share, original) = match existing? {
         Some(share) if name.as_ref().is_some_and(|name| *name != share.name) => {
             bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
         }
@@ -61,7 +66,9 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
             }
         },
     };
-    let is_marked = git_marker::carry(home, path, path).await.with_context(|| {
+    let carried =
+        if matches!(is_below_marker, Ok(false)) { Ok(false) } else { git_marker::carry(home, path, path).await };
+    let is_marked = carried.with_context(|| {
         format!(
             "cannot create {GIT_MARKER} in {}, so {} has no access yet; run this command again",
             shown(path),
