@@ -1,12 +1,13 @@
 //! Reads the remote tree by path, as it is now or as it was at a mark.
 
+mod content;
 mod refusals;
 mod shares;
 
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{PageReader, RemoteError, wrong};
+use crate::remote::{RemoteError, wrong};
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
+use content::READER_BYTES;
 use kfs_sys::text::printable;
 use proto::chunk::SealedValue;
 use proto::message::{
@@ -18,19 +19,15 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 const PAGE_ENTRIES: u32 = 1000;
 /// A walk's first page of each directory is small, because it requests hundreds at once.
 const FIRST_PAGE_ENTRIES: u32 = 128;
 /// The extents per page: as many as a restore can write with one request.
 const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
-const DOWNLOADS_IN_FLIGHT: usize = 16;
-const DOWNLOADS_PER_FILE: usize = 2;
 /// The most full pages of listings to request at once. Each can take half a megabyte.
 pub const LISTINGS_IN_FLIGHT: usize = 8;
-/// The most that one reader has in flight: a page of a listing, or [`DOWNLOADS_PER_FILE`] chunks.
-const READER_BYTES: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub struct Tree {
@@ -186,11 +183,6 @@ impl Tree {
         Ok(entries)
     }
 
-    /// Waits for a permit to read this much, which bounds the replies that a walk has in flight. Hold only one at a time.
-    pub async fn reserve(&self, bytes: u64) -> SemaphorePermit<'_> {
-        self.budget.acquire_many(bytes.min(READER_BYTES) as u32).await.expect("nothing closes the semaphore")
-    }
-
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, RemoteError> {
         let path = OsStr::new("(symlink)");
         match self.call(path, Op::View(View::Readlink { ino })).await? {
@@ -216,51 +208,6 @@ impl Tree {
         };
         let next = extents.last().filter(|_| !end).map(|last| last.offset + u64::from(last.len));
         Ok(ExtentPage { attr, extents, payload, next })
-    }
-
-    /// Passes the file's content to `sink` in offset order, skipping holes.
-    pub async fn read_file(
-        &self,
-        path: &OsStr,
-        attr: &Attr,
-        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let mut next = Some(0);
-        while let Some(from) = next {
-            let page = self.extents(path, attr.ino, from).await?;
-            self.read_page(&page, &mut sink).await?;
-            next = page.next;
-        }
-        Ok(())
-    }
-
-    /// [`Tree::read_file`] for the extents of one page.
-    pub async fn read_page(
-        &self,
-        page: &ExtentPage,
-        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let mut reader = PageReader::new(&self.session, page);
-        // Tasks keep downloading while `sink` blocks.
-        let download = |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, reader.read(&extent));
-            tokio::spawn(async move { (offset, read.await) })
-        };
-        let mut downloads = stream::iter(page.extents.iter().cloned()).map(download).buffered(DOWNLOADS_IN_FLIGHT);
-        while let Some((offset, content)) = downloads.next().await.transpose()? {
-            sink(offset, &content?)?;
-        }
-        Ok(())
-    }
-
-    /// The offset and content of each extent, in order. Reads little ahead, for callers that read many files at once.
-    pub fn contents(&self, page: ExtentPage) -> impl Stream<Item = Result<(u64, Bytes), SessionError>> {
-        let mut reader = PageReader::new(&self.session, &page);
-        let download = move |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, reader.read(&extent));
-            async move { read.await.map(|content| (offset, content)) }
-        };
-        stream::iter(page.extents).map(download).buffered(DOWNLOADS_PER_FILE)
     }
 
     async fn request(&self, path: &OsStr, op: Op) -> Result<(Outcome, Bytes), RemoteError> {
