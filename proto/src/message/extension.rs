@@ -77,6 +77,8 @@ pub enum Extension {
     /// Modifier, from machine version 6: the session has reserved quota for the whole length of a clone, which spends
     /// it as a write does. [`Extension::CARRIER`] is unaffected, and so shows whether the server supports this.
     Reserved,
+    /// Modifier of [`Extension::CARRIER`], from machine version 7: looks up a whole path instead.
+    Path(Box<super::PathLookup>),
 }
 
 impl Extension {

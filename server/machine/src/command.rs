@@ -7,7 +7,8 @@ use super::features::is_understood;
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
-    InitialContent, Lock, Mark, Op, Outcome, Owner, Preflight, Refusal, Relocate, Request, Response, Upload, View,
+    InitialContent, Lock, Mark, Op, Outcome, Owner, PathLookup, Preflight, Refusal, Relocate, Request, Response,
+    Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -19,7 +20,7 @@ pub enum Command {
     Op(Op, Option<Modifier>),
     /// Reads the tree at a mark.
     Past {
-        view: View,
+        view: PastView,
         mark: Mark,
         cache: bool,
     },
@@ -37,6 +38,12 @@ pub enum Command {
     Reclaim(Vec<(Ino, Vec<Lock>)>),
 }
 
+#[derive(Clone)]
+pub enum PastView {
+    Single(View),
+    Path(Box<PathLookup>),
+}
+
 /// A variant of an operation. [`Extension`], [`Burst`] and [`Relocate`] describe each.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Modifier {
@@ -46,6 +53,7 @@ pub enum Modifier {
     Continue { mark: Mark, ino: Ino },
     NoRecall,
     Open,
+    Path(Box<PathLookup>),
     RelocateCopy(CopyPass),
     RelocateFile { pass: CopyPass, content: Box<InitialContent>, atime: Time },
     RelocateCommit(CopyPass),
@@ -145,6 +153,14 @@ impl ClientRequest {
         matches!(self.modifier(), Some(Modifier::Acquire))
     }
 
+    /// Whether the request reads without waiting for delegations.
+    pub fn skips_recalls(&self) -> bool {
+        match self.modifier() {
+            Some(Modifier::Path(path)) => path.no_recall,
+            modifier => modifier == Some(&Modifier::NoRecall),
+        }
+    }
+
     /// Whether the request is a replay that adds a name or content.
     pub fn is_replayed_addition(&self) -> bool {
         let puts = |upload: &Upload| {
@@ -236,7 +252,16 @@ impl Command {
         let modifier = match extension {
             Extension::At { mark, cache } => {
                 let Op::View(view) = op else { return Err(Refusal::NotPermitted) };
-                return Ok(Command::Past { view, mark, cache });
+                return Ok(Command::Past { view: PastView::Single(view), mark, cache });
+            }
+            Extension::Path(path) => {
+                if op != Extension::CARRIER || !(1..=PathLookup::MAX_NAMES).contains(&path.names.len()) {
+                    return Err(Refusal::Invalid);
+                }
+                return Ok(match path.mark {
+                    Some(mark) => Command::Past { view: PastView::Path(path), mark, cache: false },
+                    None => Command::Op(op, Some(Modifier::Path(path))),
+                });
             }
             Extension::Burst(Burst::Acquire) => Modifier::Acquire,
             Extension::Checked(expected) => Modifier::Checked(expected),
@@ -277,7 +302,10 @@ impl Command {
     fn into_wire(self) -> (Op, Option<Extension>) {
         let call = match self {
             Command::Op(op, modifier) => return (op, modifier.map(Modifier::into_wire)),
-            Command::Past { view, mark, cache } => return (Op::View(view), Some(Extension::At { mark, cache })),
+            Command::Past { view: PastView::Single(view), mark, cache } => {
+                return (Op::View(view), Some(Extension::At { mark, cache }));
+            }
+            Command::Past { view: PastView::Path(path), .. } => Extension::Path(path),
             Command::Account(request) => Extension::Account(request),
             Command::Barrier => Extension::Barrier,
             Command::BeginRelocation { pass, linked } => Extension::Relocate(Relocate::Begin { pass, linked }),
@@ -307,6 +335,7 @@ impl Modifier {
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
                 matches!(op, Op::Upload(_) | Op::Delete(_))
             }
+            Modifier::Path(_) => *op == Extension::CARRIER,
             Modifier::Reserved => matches!(op, Op::Upload(Upload::Clone { .. })) || *op == Extension::CARRIER,
             Modifier::Tmpfile => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
             Modifier::Whiteout { .. } => matches!(op, Op::Upload(Upload::Rename { .. })),
@@ -321,6 +350,7 @@ impl Modifier {
             Modifier::Continue { mark, ino } => Extension::Continue { mark, ino },
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
+            Modifier::Path(path) => Extension::Path(path),
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),
             Modifier::RelocateFile { pass, content, atime } => {
                 Extension::Relocate(Relocate::CopyFile { pass, content, atime })

@@ -3,7 +3,7 @@
 //! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
 //! version never changes.
 
-use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
+use proto::message::{Extension, InitialContent, PathLookup, Preflight, Relative, Relocate, ShareTransfer};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
 pub const MACHINE_VERSION: u32 = 7;
@@ -102,6 +102,8 @@ pub enum Feature {
     DamageReports,
     /// Each home records when its last session ended.
     LastUse,
+    /// One request can look up a whole path.
+    PathLookups,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -145,6 +147,7 @@ impl Feature {
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::CheckedRelocation => Preflight::MACHINE_VERSION,
             Self::FileIdentity => Relative::MACHINE_VERSION,
+            Self::PathLookups => PathLookup::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,
         }
     }
@@ -167,6 +170,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Continue { .. } => Feature::FileIdentity.since(),
         Extension::Reserved => Feature::ReservedClones.since(),
         Extension::Open => Feature::OpeningLookups.since(),
+        Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),
     };
     version >= since

@@ -18,6 +18,7 @@ mod lock;
 mod marks;
 mod model;
 mod orphans;
+mod path_lookup;
 mod quota;
 mod random;
 mod relocate;

@@ -93,6 +93,10 @@ impl Description {
             Extension::Burst(step) => Description::new("burst").with("step", format!("{step:?}")),
             Extension::NoRecall => Description::op(&envelope.request.op).with("no_recall", true),
             Extension::Open => Description::op(&envelope.request.op).with("open", true),
+            Extension::Path(path) => Description::new("lookup_path")
+                .with("dir", path.dir)
+                .with("names", list(&path.names, |name| name.into()))
+                .with_some("mark", path.mark.map(|mark| mark.id.0)),
             Extension::Barrier => Description::new("barrier"),
             Extension::Reclaim(files) => Description::new("reclaim").with("files", files.len() as u64),
             _ => Description::new("extension"),

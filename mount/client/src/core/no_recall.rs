@@ -22,7 +22,10 @@ impl NoRecall {
 
     pub fn mark_view<W>(&self, now_ms: u64, entry: &mut Entry<W>) {
         if matches!(entry.op, Op::View(_)) && self.from_ms.is_some_and(|from_ms| now_ms >= from_ms) {
-            entry.extension.get_or_insert_with(|| Box::new(Extension::NoRecall));
+            let extension = entry.extension.get_or_insert_with(|| Box::new(Extension::NoRecall));
+            if let Extension::Path(path) = &mut **extension {
+                path.no_recall = true;
+            }
         }
     }
 

@@ -18,7 +18,10 @@ impl<W: Waiter> Core<W> {
         entry.order = self.queue.next_order();
         entry.first_order = entry.order;
         if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
-            entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
+            let extension = entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
+            if let Extension::Path(path) = &mut **extension {
+                path.mark.get_or_insert(mark);
+            }
         }
         self.no_recall.mark_view(now_ms, &mut entry);
         if matches!(self.lifecycle.phase(), Phase::Closed) {

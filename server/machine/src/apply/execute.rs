@@ -95,7 +95,7 @@ impl Machine {
         repeat: bool,
     ) -> Result<OpResult, BTreeSet<Lease>> {
         let id = to.session;
-        let skips_recalls = request.modifier() == Some(&Modifier::NoRecall);
+        let skips_recalls = request.skips_recalls();
         if let Err(refusal) =
             self.relocations.check_relocation(txn, &self.clients.sessions, &self.clients.locks, request, op)?
         {
@@ -258,10 +258,13 @@ fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &d
     }
     let write = history::writers::classify(txn, op);
     let done = match op {
-        Op::View(view) => match tree::view(txn, view, others) {
-            Ok((outcome, payload)) => (Ok(outcome), payload),
-            Err(refusal) => (Err(refusal), Bytes::new()),
-        },
+        Op::View(view) => {
+            let read = match modifier {
+                Some(Modifier::Path(path)) => tree::lookup_path(txn, path, others),
+                _ => tree::view(txn, view, others),
+            };
+            read.map_or_else(|refusal| (Err(refusal), Bytes::new()), |(outcome, payload)| (Ok(outcome), payload))
+        }
         Op::Upload(upload) => {
             (history::with_mark(txn, op, |txn| tree::upload_with(txn, upload, modifier)), Bytes::new())
         }

@@ -110,7 +110,7 @@ impl Clients {
 fn may_defer(request: &ClientRequest) -> bool {
     let is_small_view = match &request.command {
         Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,
-        command => matches!(command, Command::Op(Op::View(_), None | Some(Modifier::Open))),
+        command => matches!(command, Command::Op(Op::View(_), None | Some(Modifier::Open | Modifier::Path(_)))),
     };
     is_small_view && request.payload.is_empty()
 }

@@ -1,6 +1,7 @@
 //! Serves reads of the tree at a mark.
 
 use super::Retention;
+use crate::command::PastView;
 use crate::effect::Effect;
 use crate::features::Feature;
 use crate::history::{self, Paging};
@@ -17,7 +18,7 @@ impl Retention {
         txn: &mut Transaction,
         sessions: &Sessions,
         to: ReplyTo,
-        view: &View,
+        view: &PastView,
         mark: &Mark,
         cache: bool,
     ) {
@@ -44,7 +45,7 @@ impl Retention {
     fn read_at(
         &mut self,
         txn: &mut Transaction,
-        view: &View,
+        view: &PastView,
         mark: &Mark,
         granted: &mut Vec<Lease>,
     ) -> Result<(Outcome, Bytes), Refusal> {
@@ -64,7 +65,12 @@ impl Retention {
     }
 }
 
-fn view_at(txn: &mut Transaction, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+fn view_at(txn: &mut Transaction, view: &PastView, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+    let view = match view {
+        PastView::Single(view) => view,
+        PastView::Path(_) if mark.id == MarkId::LEGACY => return Err(Refusal::Stale),
+        PastView::Path(path) => return tree::lookup_path(txn, path, &NoOthers),
+    };
     if mark.id == MarkId::LEGACY {
         let ino = match view {
             View::Lookup { dir, name } => {

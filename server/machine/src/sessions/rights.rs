@@ -233,7 +233,7 @@ fn role_for_command(command: &Command) -> Role {
 
 fn role_for_modifier(modifier: &Modifier) -> Role {
     match modifier {
-        Modifier::NoRecall | Modifier::Open => Role::Reader,
+        Modifier::NoRecall | Modifier::Open | Modifier::Path(_) => Role::Reader,
         Modifier::Acquire
         | Modifier::Checked(_)
         | Modifier::Content(_)

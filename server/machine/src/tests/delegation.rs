@@ -110,6 +110,22 @@ fn delegated_root() -> (World, Client, Client, Ino, Ino) {
 }
 
 #[test]
+fn a_path_lookup_recalls_each_directory_on_its_way_unless_it_skips_recalls() {
+    let (mut world, holder, mut reader, _, dir) = delegated_root();
+    world.upgrade();
+    let mut path = proto::message::PathLookup::new(ROOT, vec![name("d"), name("new")], 0, None);
+    for no_recall in [true, false] {
+        path.no_recall = no_recall;
+        let lookup = proto::message::Extension::Path(Box::new(path.clone()));
+        let effects = world.send_extended(&mut reader, Op::View(View::Statfs), lookup);
+        let reply = reply_of(&effects, &reader).unwrap();
+        assert_eq!((reply.is_waiting(), reply.granted), (!no_recall, vec![]));
+        let recalled = Vec::from_iter(recalls(&effects, &holder).into_iter().flat_map(|(_, leases)| leases));
+        assert_eq!(recalled, if no_recall { vec![] } else { vec![DIR_ROOT, Lease::Dir(dir)] });
+    }
+}
+
+#[test]
 fn a_sole_lease_holder_gets_delegations() {
     let mut world = World::new();
     let (mut a, mut plain_client) = (world.open(DELEGABLE), world.open(1));

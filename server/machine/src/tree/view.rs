@@ -7,7 +7,9 @@ use crate::rows::{
 };
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
-use proto::message::{Attr, Cursor, FileKind, Lease, Listed, Listing, Outcome, Refusal, StoredExtent, View};
+use proto::message::{
+    Attr, Cursor, FileKind, Lease, Listed, Listing, Outcome, PathLookup, Refusal, StoredExtent, View,
+};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 
@@ -100,7 +102,7 @@ impl Others for NoOthers {
 /// Executes a metadata read. Returns its result and any inline file content.
 pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
     let outcome = match view {
-        View::Lookup { dir, name } => lookup(txn, *dir, name)?,
+        View::Lookup { dir, name } => Outcome::Entry(lookup(txn, *dir, name)?),
         View::Getattr { ino } => getattr(txn, *ino)?,
         View::Readdir { dir, after, limit } => {
             Outcome::Listing(readdir(txn, *dir, after.as_ref(), &mut ReplyBudget::new(*limit), others)?)
@@ -116,6 +118,33 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
     Ok((outcome, Bytes::new()))
 }
 
+/// Executes the lookups of a path. Each has the checks and the leases of a separate request.
+pub fn lookup_path(txn: &mut Transaction, path: &PathLookup, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
+    let dir = read_directory(txn, path.dir)?;
+    let mut entries = Vec::<Listed>::new();
+    for name in &path.names {
+        let attr = match lookup(txn, entries.last().map_or(path.dir, |above| above.attr.ino), name) {
+            Err(Refusal::NotFound) => break,
+            found => found?,
+        };
+        let is_last = entries.len() + 1 == path.names.len();
+        let kind = attr.kind;
+        // A separate read of delegated content has its own way past a writer that stays busy.
+        if is_last && kind == FileKind::File && path.extents > 0 && !others.has_delegation(&Lease::Content(attr.ino)) {
+            return extents(txn, attr.ino, 0, path.extents);
+        }
+        if is_last && kind != FileKind::Symlink {
+            return Ok((Outcome::Entry(attr), Bytes::new()));
+        }
+        let target = (kind == FileKind::Symlink).then(|| target(&mut txn.rows, attr.ino));
+        entries.push(Listed { name: name.clone(), attr, target });
+        if kind != FileKind::Dir {
+            break;
+        }
+    }
+    Ok((Outcome::Listing(Listing { dir, entries, end: true }), Bytes::new()))
+}
+
 /// Reads a directory's attributes and grants its lease, which also covers the absence of names.
 fn read_directory(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
     txn.results.reads.push(Lease::Dir(dir));
@@ -124,11 +153,11 @@ fn read_directory(txn: &mut Transaction, dir: Ino) -> Result<Attr, Refusal> {
     Ok(row.attr)
 }
 
-fn lookup(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+fn lookup(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Attr, Refusal> {
     read_directory(txn, dir)?;
     let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
     let attr = txn.rows.inode_of(&dirent).attr;
-    Ok(Outcome::Entry(txn.results.note_shown(attr)))
+    Ok(txn.results.note_shown(attr))
 }
 
 fn lookups(txn: &mut Transaction, dir: Ino, names: &[Name], others: &dyn Others) -> Result<Listing, Refusal> {
