@@ -31,7 +31,7 @@ use kfs_engines::history::{is_internal, original, versions};
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Entry, RemoteError, is_temporary, means_directory, names, umask};
 use kfs_engines::transfer::attributes::remote_mode;
-use kfs_engines::transfer::upload::{Overwrite, Target};
+use kfs_engines::transfer::upload::Overwrite;
 use kfs_engines::watch::Select;
 use kfs_sys::text::shown;
 use proto::Name;
@@ -128,7 +128,7 @@ impl Kfs {
     /// Opens a file as a stream.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Reader> {
         let path = path.as_ref().as_os_str();
-        Reader::start(&self.connection, self.connection.run(path, async |home| Ok(home.open(path).await?))?)
+        Reader::start(&self.connection, self.connection.run(path, async |home| Ok(home.open_file(path).await?))?)
     }
 
     /// Creates or replaces a file atomically.
@@ -162,10 +162,9 @@ impl Kfs {
         let source = self.connection.run(from, async |home| Ok(home.open(from).await?))?;
         reader::ensure_file(&source)?;
         self.connection.run(to, async |home| {
-            let tree = home.enter(to).await?;
-            let target = writer::find_target(&tree, to, Overwrite::Always).await?;
-            let target = Target { mode: remote_mode(&source.attr) & !umask(), ..target };
-            let (namespace, progress) = (self.connection.namespace(&tree), ProgressBar::hidden());
+            let place = writer::find_place(home, to).await?;
+            let target = writer::target_at(&place, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
+            let (namespace, progress) = (self.connection.namespace(&place.tree), ProgressBar::hidden());
             namespace.durably(Box::pin(namespace.uploader.copy(&source, &target, &progress))).await
         })
     }

@@ -19,7 +19,7 @@ mod tree;
 mod usage;
 mod walk;
 
-pub use edit::umask;
+pub use edit::{Destination, umask};
 pub use entry::{Child, Entry, MAX_LINKS};
 pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};

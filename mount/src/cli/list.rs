@@ -197,14 +197,14 @@ async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<(
 
 async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
     let names = names(path)?;
-    let tree = match tree.place(path, &names).await? {
-        Place::Directory(entries) => {
-            let attr = virtual_dir(tree.resolve(OsStr::new("/")).await?);
-            return Ok(Listing::Directory(entries.into_iter().map(|name| (name, attr.clone())).collect(), None));
-        }
-        place => tree.enter_place(path, place).await?,
-    };
-    let attr = tree.resolve(path).await?;
+    let opened = tree.open(path).await;
+    if matches!(opened, Err(RemoteError::OutsideShares { .. }))
+        && let Place::Directory(entries) = tree.place(path, &names).await?
+    {
+        let attr = virtual_dir(tree.resolve(OsStr::new("/")).await?);
+        return Ok(Listing::Directory(entries.into_iter().map(|name| (name, attr.clone())).collect(), None));
+    }
+    let Entry { tree, attr, .. } = opened?;
     if attr.kind != FileKind::Dir {
         return Ok(Listing::File(attr));
     }

@@ -119,7 +119,10 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
         }
         kind => anyhow::bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
     };
-    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| each_entry(tree, paths, print).await)
+    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| match paths {
+        [path] => print(tree.open_file(path).await?).await,
+        _ => each_entry(tree, paths, print).await,
+    })
 }
 
 pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {

@@ -91,8 +91,8 @@ impl Kfs {
     pub(crate) fn create_dir_with(&self, path: &Path, mode: u32) -> Result<()> {
         let path = new_path(path)?;
         self.connection.run(path, async |home| {
-            let tree = home.enter(path).await?;
-            self.connection.namespace(&tree).durably(tree.mkdir(path, true, mode & !umask())).await
+            let missing = home.missing_dirs(path).await?;
+            self.connection.namespace(&missing.tree).durably(missing.create(path, mode & !umask())).await
         })
     }
 

@@ -100,7 +100,7 @@ impl View {
     pub fn open_file(&self, path: impl AsRef<Path>) -> Result<File> {
         let path = path.as_ref().as_os_str();
         self.connection.run(path, async |home| {
-            let pinned = self.open_pinned(home, path, self.open(home, path).await?).await?;
+            let pinned = self.open_pinned(home, path, self.open_for_reading(home, path).await?).await?;
             Ok(File::new(&self.connection, pinned))
         })
     }
@@ -131,7 +131,7 @@ impl View {
         let Some(first) = paths.first() else { return Ok(()) };
         let mut files = BTreeMap::<&OsStr, Vec<usize>>::new();
         paths.iter().enumerate().for_each(|(index, path)| files.entry(*path).or_default().push(index));
-        let parents = Parents::from_iter(files.keys().filter_map(|path| Some((split(path)?.0, OnceCell::new()))));
+        let parents = parents_of(files.keys().copied().filter(|_| files.len() > 1));
         let (sink, flow) = (RefCell::new(sink), Flow::new(Rate::default()));
         let fail = |path: &OsStr, indices: &[usize], error: anyhow::Error| -> anyhow::Result<()> {
             if is_connection_failure(&error) || error.is::<std::io::Error>() {
@@ -159,24 +159,35 @@ impl View {
     }
 
     pub(super) async fn open(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
-        let Some(moment) = &self.moment else { return Ok(home.open(path).await?) };
+        Ok(self.tree(home, path).await?.open(path).await?)
+    }
+
+    async fn open_for_reading(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+        Ok(self.tree(home, path).await?.open_file(path).await?)
+    }
+
+    /// The tree from which to open `path`.
+    async fn tree(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Tree> {
+        let Some(moment) = &self.moment else { return Ok(home.clone()) };
         match Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await {
             // The engine has only a message for a version that it cannot find.
             Err(error) if engine_kind(&error) == ErrorKind::Other => Err(Error::new(ErrorKind::Expired, error).into()),
-            tree => Ok(tree?.open(path).await?),
+            tree => tree,
         }
     }
 
     /// Opens a path with one lookup in its parent, which the whole batch resolves once.
     async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
-        if let Some((dir, name)) = split(path) {
+        if let Some((dir, name)) = split(path)
+            && let Some(parent) = parents.get(&dir)
+        {
             let open_dir = || async {
                 match self.open(home, &dir).await {
                     Err(error) if is_connection_failure(&error) => Err(error),
                     dir => Ok(dir.ok()),
                 }
             };
-            if let Some(dir) = parents[&dir].get_or_try_init(open_dir).await? {
+            if let Some(dir) = parent.get_or_try_init(open_dir).await? {
                 match dir.child(name).await {
                     Ok(entry) if entry.attr.kind == FileKind::File => return Ok(entry),
                     Err(error @ RemoteError::Failed { .. }) => return Err(error.into()),
@@ -185,7 +196,7 @@ impl View {
                 }
             }
         }
-        self.open(home, path).await
+        self.open_for_reading(home, path).await
     }
 
     /// Opens the path again if its file was replaced since the lookup.
@@ -240,6 +251,10 @@ impl fmt::Debug for View {
 /// Whether the path is `/Shared` or an owner in it.
 fn is_virtual(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
+}
+
+fn parents_of<'a>(paths: impl Iterator<Item = &'a OsStr>) -> Parents {
+    paths.filter_map(|path| Some((split(path)?.0, OnceCell::new()))).collect()
 }
 
 /// The parent and the last name. `None` for the root or an invalid path.

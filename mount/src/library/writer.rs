@@ -4,9 +4,8 @@ use super::connection::{Connection, Namespace, Transfer};
 use super::{Error, ErrorKind, Result};
 use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_engines::remote::place::lookup;
 use kfs_engines::remote::session::SessionError;
-use kfs_engines::remote::{Tree, means_directory, umask};
+use kfs_engines::remote::{Destination, Tree, means_directory, umask};
 use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Expected, FileKind, Refusal};
@@ -69,19 +68,19 @@ impl Writer {
     /// Also returns the size of the file that an append or an update continues.
     pub(super) fn open(connection: &Arc<Connection>, path: &OsStr, intent: Intent, mode: u32) -> Result<(Writer, u64)> {
         let (namespace, target, old_size) = connection.run(path, async |home| {
-            let tree = home.enter(path).await?;
+            let place = find_place(home, path).await?;
             let overwrite = if intent == Intent::Create { Overwrite::Never } else { Overwrite::Always };
-            let mut target = Target { mode: mode & !umask(), ..find_target(&tree, path, overwrite).await? };
+            let mut target = target_at(&place, mode & !umask(), overwrite)?;
             let mut old = None;
             if matches!(intent, Intent::Append | Intent::Update) {
-                old = lookup(&tree.session, target.dir, &target.name).await?;
+                old = place.existing;
                 ensure!(
                     old.as_ref().is_none_or(|old| old.kind == FileKind::File),
                     Error::at(path, ErrorKind::InvalidInput, "not a regular file; if it is a symlink, open its target")
                 );
                 target.overwrite = Overwrite::Only(Expected::of(old.as_ref()));
             }
-            Ok((connection.namespace(&tree), target, old.map_or(0, |old| old.size)))
+            Ok((connection.namespace(&place.tree), target, old.map_or(0, |old| old.size)))
         })?;
         let (connection, path, (blocks, input)) = (Arc::clone(connection), path.to_owned(), channel(1));
         let closing = connection.closing();
@@ -134,16 +133,19 @@ impl fmt::Debug for Writer {
     }
 }
 
-pub(super) async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite) -> anyhow::Result<Target> {
-    ensure!(!means_directory(path) && !tree.names(path)?.is_empty(), SessionError::Refused(Refusal::IsDirectory));
-    let (dir, name) = tree.parent(path).await?;
-    let inherit = match lookup(&tree.session, dir, &name).await? {
+pub(super) async fn find_place(home: &Tree, path: &OsStr) -> anyhow::Result<Destination> {
+    let place = if means_directory(path) { None } else { home.destination(path).await? };
+    Ok(place.ok_or(SessionError::Refused(Refusal::IsDirectory))?)
+}
+
+pub(super) fn target_at(place: &Destination, mode: u32, overwrite: Overwrite) -> anyhow::Result<Target> {
+    let inherit = match &place.existing {
         None => Inherit::Nothing,
         Some(_) if matches!(overwrite, Overwrite::Never) => bail!(SessionError::Refused(Refusal::Exists)),
         Some(old) if old.kind == FileKind::Dir => bail!(SessionError::Refused(Refusal::IsDirectory)),
         Some(_) => Inherit::All,
     };
-    Ok(Target { dir, name, mode: 0o666 & !umask(), mtime: None, overwrite, inherit })
+    Ok(Target { dir: place.dir, name: place.name.clone(), mode, mtime: None, overwrite, inherit })
 }
 
 async fn upload(

@@ -1,24 +1,50 @@
 //! Creates and renames entries by path, in whichever share holds them.
 
-use super::{RemoteError, Tree, child, means_directory, no_directory};
+use super::tree::Fetch;
+use super::{RemoteError, Tree, child, means_directory, names, no_directory};
 use kfs_sys::text::printable;
 use proto::message::{Attr, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+/// A name that an entry can get.
+pub struct Destination {
+    pub tree: Tree,
+    pub dir: Ino,
+    pub name: Name,
+    /// The entry that has the name now.
+    pub existing: Option<Attr>,
+}
+
+/// The end of a path, which starts in the existing directory `parent`.
+pub struct MissingDirs {
+    pub tree: Tree,
+    parent: Ino,
+    names: Vec<Name>,
+}
+
 impl Tree {
     /// The directory that the path's last name stands in, and that name.
     pub async fn parent(&self, path: &OsStr) -> Result<(Ino, Name), RemoteError> {
         let mut names = self.names(path)?;
-        let Some(last) = names.pop() else {
-            return Err(RemoteError::BadName { path: printable(path.as_bytes()), reason: "it is the root" });
+        let last = names.pop().ok_or_else(|| is_root(path))?;
+        let found = self.descend(self.root, &names, Fetch::Attributes).await.map_err(self.error_at(path))?;
+        found.ensure_found(0).map_err(self.error_at(path))?;
+        Ok((found.ino(self.root), last))
+    }
+
+    /// Finds the place for an entry at `path`, in whichever share holds it. `None` for the root of a home or share.
+    pub async fn destination(&self, path: &OsStr) -> Result<Option<Destination>, RemoteError> {
+        let (tree, found) = self.reach(path, &names(path)?, Fetch::Attributes).await?;
+        let Some(name) = tree.names(path)?.pop() else { return Ok(None) };
+        found.ensure_found(1).map_err(RemoteError::call(path))?;
+        let (dir, existing) = match found.last {
+            _ if found.missing > 0 => (found.ino(tree.root), None),
+            Some(Attr { parent: Some(dir), .. }) => (dir, found.last),
+            _ => (tree.parent(path).await?.0, found.last),
         };
-        let mut dir = self.root;
-        for name in names {
-            dir = self.entry(path, Op::View(View::Lookup { dir, name })).await?.ino;
-        }
-        Ok((dir, last))
+        Ok(Some(Destination { tree, dir, name, existing }))
     }
 
     /// Creates a directory that belongs to the namespace's owner.
@@ -40,29 +66,21 @@ impl Tree {
 
     /// Creates a directory with `mode`. With `parents`, also creates missing ancestors, with 0o777 minus the umask.
     pub async fn mkdir(&self, path: &OsStr, parents: bool, mode: u32) -> Result<(), RemoteError> {
-        let tree = self.enter(path).await?;
-        if !parents {
-            let place = tree.parent(path).await?;
-            return tree.create_dir(path, place, mode).await.map(|_| ());
+        if parents {
+            return self.missing_dirs(path).await?.create(path, mode).await;
         }
-        let mut dir = tree.root;
-        let names = tree.names(path)?;
-        let last = names.len().saturating_sub(1);
-        for (number, name) in names.into_iter().enumerate() {
-            let place = (dir, name.clone());
-            let mode = if number == last { mode } else { 0o777 & !umask() };
-            let made = match tree.create_dir(path, place, mode).await {
-                Err(RemoteError::Refused { refusal: Refusal::Exists, .. }) => {
-                    tree.entry(path, Op::View(View::Lookup { dir, name })).await?
-                }
-                other => other?,
-            };
-            if made.kind != FileKind::Dir {
-                return Err(RemoteError::Refused { path: printable(path.as_bytes()), refusal: Refusal::NotDirectory });
-            }
-            dir = made.ino;
+        let Destination { tree, dir, name, .. } = self.destination(path).await?.ok_or_else(|| is_root(path))?;
+        tree.create_dir(path, (dir, name), mode).await.map(drop)
+    }
+
+    /// The directories of `path` that do not exist yet.
+    pub async fn missing_dirs(&self, path: &OsStr) -> Result<MissingDirs, RemoteError> {
+        let mut names = names(path)?;
+        let (tree, found) = self.reach(path, &names, Fetch::Attributes).await?;
+        if !found.is_in_directory() {
+            return Err(not_a_directory(path));
         }
-        Ok(())
+        Ok(MissingDirs { parent: found.ino(tree.root), tree, names: names.split_off(names.len() - found.missing) })
     }
 
     /// Renames like `mv`: if `to` is a directory, the entry moves into it. Returns the new path.
@@ -93,6 +111,35 @@ impl Tree {
             done => done.map(|_| new_path),
         }
     }
+}
+
+impl MissingDirs {
+    /// The last directory gets `mode`. Another client may create them at the same time.
+    pub async fn create(&self, path: &OsStr, mode: u32) -> Result<(), RemoteError> {
+        let mut dir = self.parent;
+        for (number, name) in (1..).zip(&self.names) {
+            let mode = if number == self.names.len() { mode } else { 0o777 & !umask() };
+            let made = match self.tree.create_dir(path, (dir, name.clone()), mode).await {
+                Err(RemoteError::Refused { refusal: Refusal::Exists, .. }) => {
+                    self.tree.entry(path, Op::View(View::Lookup { dir, name: name.clone() })).await?
+                }
+                other => other?,
+            };
+            if made.kind != FileKind::Dir {
+                return Err(not_a_directory(path));
+            }
+            dir = made.ino;
+        }
+        Ok(())
+    }
+}
+
+fn is_root(path: &OsStr) -> RemoteError {
+    RemoteError::BadName { path: printable(path.as_bytes()), reason: "it is the root" }
+}
+
+fn not_a_directory(path: &OsStr) -> RemoteError {
+    RemoteError::Refused { path: printable(path.as_bytes()), refusal: Refusal::NotDirectory }
 }
 
 /// The process's file mode creation mask.

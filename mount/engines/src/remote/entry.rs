@@ -1,10 +1,11 @@
 //! Walks the tree across shares: a link to a share stands for that share's root.
 
+use super::tree::Fetch;
 use super::{RemoteError, Tree, child, is_connection_failure, is_moved, names, path_of, pipeline};
 use anyhow::ensure;
 use futures_util::{Stream, StreamExt, stream};
 use proto::Name;
-use proto::message::{Attr, FileKind, Op, View};
+use proto::message::{Attr, FileKind};
 use std::ffi::{OsStr, OsString};
 
 pub(super) const OPENS_IN_FLIGHT: usize = 64;
@@ -27,8 +28,17 @@ pub struct Child {
 
 impl Tree {
     pub async fn open(&self, path: &OsStr) -> Result<Entry, RemoteError> {
-        let tree = self.enter(path).await?;
-        Ok(Entry { attr: tree.resolve(path).await?, tree, path: path.to_owned() })
+        self.open_with(path, Fetch::Attributes).await
+    }
+
+    /// [`Tree::open`] for a caller that reads the file at once. That read needs no request for its first extents.
+    pub async fn open_file(&self, path: &OsStr) -> Result<Entry, RemoteError> {
+        self.open_with(path, Fetch::Content).await
+    }
+
+    async fn open_with(&self, path: &OsStr, fetch: Fetch) -> Result<Entry, RemoteError> {
+        let (tree, found) = self.reach(path, &names(path)?, fetch).await?;
+        tree.conclude(path, found).await
     }
 
     /// Opens many paths at once, and yields them in order.
@@ -65,11 +75,11 @@ impl Entry {
         pipeline(entries.into_iter().map(open)).await
     }
 
-    /// The directory's entry with this name. A link to a share is not followed.
+    /// [`Tree::open_file`] for this directory's entry. A link to a share is not followed.
     pub async fn child(&self, name: Name) -> Result<Entry, RemoteError> {
         let path = child(&self.path, &name);
-        let attr = self.tree.entry(&path, Op::View(View::Lookup { dir: self.attr.ino, name })).await?;
-        Ok(Entry { tree: self.tree.clone(), path, attr })
+        let found = self.tree.descend(self.attr.ino, &[name], Fetch::Content).await;
+        self.tree.conclude(&path, found.map_err(self.tree.error_at(&path))?).await
     }
 
     pub fn is_dir(&self) -> bool {

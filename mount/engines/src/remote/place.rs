@@ -1,6 +1,8 @@
 //! The names under which shares appear, and which namespace a remote path is in.
 
 use crate::remote::session::{Session, SessionError};
+use crate::remote::tree::{Descent, Fetch, Tree};
+use bytes::Bytes;
 use kfs_sys::text::printable;
 use proto::message::{Attr, FileKind, Op, Outcome, Refusal, ShareInfo, View};
 use proto::{Ino, Name};
@@ -90,26 +92,47 @@ pub fn path_of(share: &ShareInfo) -> String {
     printable(&share_path(share))
 }
 
-/// Walks a path from the root of `home` until it enters one of `shares`.
+/// Where a path from the root of `home` leads, if the user has these shares.
 pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
-    let mut dir = home.root().await?;
-    for (depth, name) in (1..).zip(names) {
-        let is_entrance = name.as_bytes() == ALIAS.as_bytes() || depth == 1 && name.as_bytes() == SHARED.as_bytes();
-        match lookup(home, dir, name).await? {
-            Some(Attr { kind: FileKind::Dir, ino, .. }) => dir = ino,
-            Some(Attr { kind: FileKind::Symlink, ino, .. }) => {
-                let (Outcome::Link(target), _) = home.request(Op::View(View::Readlink { ino }), None).await? else {
-                    return Err(SessionError::wrong_reply());
-                };
-                let target = home.decrypt_link(target).await?;
-                let share = shares.iter().find(|share| link_target(share) == target);
-                return Ok(share.map_or(Place::Home, |share| Place::Share { share: Box::new(share.clone()), depth }));
-            }
-            None if is_entrance => return below_shared(&names[depth..], depth, shares),
-            _ => break,
-        }
+    let tree = Tree::live(home.clone(), home.root().await?);
+    let exit = Exit::of(home, names, &tree.descend(tree.root, names, Fetch::Attributes).await?).await?;
+    exit.map_or(Ok(Place::Home), |exit| exit.place(names, shares))
+}
+
+/// The name at which a path may leave the home.
+pub(super) struct Exit {
+    /// Counts that name too.
+    depth: usize,
+    /// The target of a link to a share. `None` for the virtual directory of all shares.
+    target: Option<Bytes>,
+}
+
+impl Exit {
+    pub async fn of(home: &Session, names: &[Name], found: &Descent) -> Result<Option<Exit>, SessionError> {
+        let depth = names.len() - found.missing;
+        let Some(link) = found.last.as_ref().filter(|attr| may_link_to_share(attr)) else {
+            let is_entrance =
+                |name: &Name| name.as_bytes() == ALIAS.as_bytes() || depth == 0 && name.as_bytes() == SHARED.as_bytes();
+            let leaves = found.is_in_directory() && names.get(depth).is_some_and(is_entrance);
+            return Ok(leaves.then_some(Exit { depth: depth + 1, target: None }));
+        };
+        let target = match &found.target {
+            Some(target) => target.clone(),
+            None => match home.request(Op::View(View::Readlink { ino: link.ino }), None).await?.0 {
+                Outcome::Link(target) => target,
+                _ => return Err(SessionError::wrong_reply()),
+            },
+        };
+        let target = home.decrypt_link(target).await?;
+        Ok(is_link_target(&target).then_some(Exit { depth, target: Some(target) }))
     }
-    Ok(Place::Home)
+
+    pub fn place(self, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
+        let Exit { depth, target } = self;
+        let Some(target) = target else { return below_shared(&names[depth..], depth, shares) };
+        let share = shares.iter().find(|share| link_target(share) == target);
+        Ok(share.map_or(Place::Home, |share| Place::Share { share: Box::new(share.clone()), depth }))
+    }
 }
 
 fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Place, SessionError> {

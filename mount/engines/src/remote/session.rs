@@ -277,6 +277,7 @@ fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     match extension {
         Some(
             Extension::At { .. }
+            | Extension::Path(_)
             | Extension::History(HistoryRequest::Former { .. } | HistoryRequest::Successors { .. }),
         ) => true,
         _ => *op != Extension::CARRIER && matches!(op, Op::View(_) | Op::Upload(_) | Op::Delete(_)),

@@ -1,11 +1,14 @@
 //! Reads the remote tree by path, as it is now or as it was at a mark.
 
 mod content;
+mod descent;
 mod refusals;
 mod shares;
 
+pub(super) use descent::{Descent, Fetch};
+
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{RemoteError, wrong};
+use crate::remote::{Entry, RemoteError, wrong};
 use bytes::Bytes;
 use content::READER_BYTES;
 use kfs_sys::text::printable;
@@ -18,7 +21,8 @@ use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 const PAGE_ENTRIES: u32 = 1000;
@@ -36,7 +40,11 @@ pub struct Tree {
     mark: Option<Mark>,
     /// How many names of a path lead to `root`.
     depth: usize,
-    shares: shares::ShareSessions,
+    shares: Arc<shares::OpenShares>,
+    /// The servers have refused to look up a whole path.
+    has_old_servers: Arc<AtomicBool>,
+    /// The extents that came with [`Tree::open_file`]. Only the file's first read takes them.
+    first_page: Option<Arc<Mutex<Option<ExtentPage>>>>,
     /// The bytes that readers may have in flight. See [`Tree::reserve`].
     budget: Arc<Semaphore>,
 }
@@ -50,6 +58,11 @@ pub struct ExtentPage {
 }
 
 impl ExtentPage {
+    fn new(attr: Attr, extents: Vec<StoredExtent>, end: bool, payload: Bytes) -> ExtentPage {
+        let next = extents.last().filter(|_| !end).map(|last| last.offset + u64::from(last.len));
+        ExtentPage { attr, extents, payload, next }
+    }
+
     /// The pieces that give another file of the namespace this content, without transferring it.
     pub fn into_references(self) -> Vec<Piece> {
         let reference = |StoredExtent { offset, len, chunk, chunk_from, key, .. }| Piece {
@@ -66,11 +79,20 @@ impl ExtentPage {
 impl Tree {
     pub fn live(session: Session, root: Ino) -> Tree {
         let budget = Arc::new(Semaphore::new(LISTINGS_IN_FLIGHT * READER_BYTES as usize));
-        Tree { session, root, mark: None, depth: 0, shares: Default::default(), budget }
+        Tree {
+            session,
+            root,
+            mark: None,
+            depth: 0,
+            shares: Arc::default(),
+            has_old_servers: Arc::default(),
+            first_page: None,
+            budget,
+        }
     }
 
     pub fn at(&self, mark: Mark) -> Tree {
-        Tree { mark: Some(mark), ..self.clone() }
+        Tree { mark: Some(mark), first_page: None, ..self.clone() }
     }
 
     pub fn is_past(&self) -> bool {
@@ -84,7 +106,7 @@ impl Tree {
 
     /// Sends a request. `path` is only for error messages, as in the other methods that take an inode or an `Op`.
     pub async fn call(&self, path: &OsStr, op: Op) -> Result<Outcome, RemoteError> {
-        Ok(self.request(path, op).await?.0)
+        Ok(self.send(op).await.map_err(self.error_at(path))?.0)
     }
 
     pub async fn entry(&self, path: &OsStr, op: Op) -> Result<Attr, RemoteError> {
@@ -96,13 +118,19 @@ impl Tree {
 
     /// Returns the attributes of the inode at `path`.
     pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
-        let mut names = self.names(path)?.into_iter();
-        let first = names.next().map_or(View::Getattr { ino: self.root }, |name| View::Lookup { dir: self.root, name });
-        let mut attr = self.entry(path, Op::View(first)).await?;
-        for name in names {
-            attr = self.entry(path, Op::View(View::Lookup { dir: attr.ino, name })).await?;
-        }
-        Ok(attr)
+        let found = self.descend(self.root, &self.names(path)?, Fetch::Attributes).await;
+        Ok(self.conclude(path, found.map_err(self.error_at(path))?).await?.attr)
+    }
+
+    /// The entry at the end of a descent along `path`.
+    pub(super) async fn conclude(&self, path: &OsStr, found: Descent) -> Result<Entry, RemoteError> {
+        found.ensure_found(0).map_err(self.error_at(path))?;
+        let attr = match found.last {
+            Some(attr) => attr,
+            None => self.entry(path, Op::View(View::Getattr { ino: self.root })).await?,
+        };
+        let first_page = found.page.map(|page| Arc::new(Mutex::new(Some(page))));
+        Ok(Entry { tree: Tree { first_page, ..self.clone() }, path: path.to_owned(), attr })
     }
 
     /// Like [`Self::resolve`], but returns `None` if the path does not exist.
@@ -202,20 +230,28 @@ impl Tree {
     }
 
     pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
+        let take = |page: &Mutex<Option<ExtentPage>>| page.lock().ok()?.take_if(|page| page.attr.ino == ino);
+        if let Some(page) = self.first_page.as_deref().and_then(take).filter(|_| from == 0) {
+            return Ok(page);
+        }
         let view = View::Extents { ino, from, limit: PAGE_EXTENTS };
-        let (Outcome::Extents { attr, extents, end }, payload) = self.request(path, Op::View(view)).await? else {
-            return Err(wrong(path));
-        };
-        let next = extents.last().filter(|_| !end).map(|last| last.offset + u64::from(last.len));
-        Ok(ExtentPage { attr, extents, payload, next })
+        match self.send(Op::View(view)).await.map_err(self.error_at(path))? {
+            (Outcome::Extents { attr, extents, end }, payload) => Ok(ExtentPage::new(attr, extents, end, payload)),
+            _ => Err(wrong(path)),
+        }
     }
 
-    async fn request(&self, path: &OsStr, op: Op) -> Result<(Outcome, Bytes), RemoteError> {
-        match self.session.request(op, self.mark.map(|mark| Extension::At { mark, cache: false })).await {
-            Err(SessionError::Refused(Refusal::Stale)) if self.mark.is_some() => {
-                Err(RemoteError::Expired { path: printable(path.as_bytes()) })
+    async fn send(&self, op: Op) -> Result<(Outcome, Bytes), SessionError> {
+        self.session.request(op, self.mark.map(|mark| Extension::At { mark, cache: false })).await
+    }
+
+    /// Returns a function that adds `path` to the error of a request in this tree.
+    pub(super) fn error_at(&self, path: &OsStr) -> impl Fn(SessionError) -> RemoteError {
+        move |error| match error {
+            SessionError::Refused(Refusal::Stale) if self.mark.is_some() => {
+                RemoteError::Expired { path: printable(path.as_bytes()) }
             }
-            reply => reply.map_err(RemoteError::call(path)),
+            error => RemoteError::call(path)(error),
         }
     }
 }

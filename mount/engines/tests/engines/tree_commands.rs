@@ -227,7 +227,7 @@ async fn count_files(tree: &Tree) -> Result<usize> {
     Ok(Usage::measure(tree, &top, &ProgressBar::hidden()).await?.files() as usize)
 }
 
-async fn within<T>(round_trips: i64, name: &str, work: impl Future<Output = T>) -> T {
+pub async fn within<T>(round_trips: i64, name: &str, work: impl Future<Output = T>) -> T {
     let start_ms = now_ms();
     let result = Box::pin(work).await;
     let taken = (now_ms() - start_ms) / ROUND_TRIP_MS;

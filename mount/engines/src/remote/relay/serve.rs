@@ -8,7 +8,7 @@ use crate::remote::session::{Call, Output, SessionError, ShareCall, execute};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kfs_client::{CallError, Client};
-use proto::message::{Attr, Extension, HistoryRequest, Op, Outcome, Refusal, View};
+use proto::message::{Attr, Extension, FileKind, HistoryRequest, Op, Outcome, Refusal, View};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,12 +86,22 @@ impl<H: Host> Sessions<H> {
         }
         self.may_borrow.fetch_and(can_borrow(&call), Ordering::Relaxed);
         let Some(client) = self.borrowed(share) else { return execute(&self.own(share).await?, call).await };
-        if let Call::Request(Op::View(View::Lookup { dir, name }), None) = &call
-            && let Some(attr) = self.host.cached_entry(*dir, name)
-        {
+        if let Some(attr) = self.cached(&call) {
             return Ok(Output::Reply(Box::new(Outcome::Entry(attr)), Bytes::new()));
         }
         while_online(&client, execute(&client, call)).await
+    }
+
+    /// The result of a lookup, if the host has cached all of it.
+    fn cached(&self, call: &Call) -> Option<Attr> {
+        let (dir, names) = match call {
+            Call::Request(Op::View(View::Lookup { dir, name }), None) => (*dir, std::slice::from_ref(name)),
+            Call::Request(_, Some(Extension::Path(path))) if path.mark.is_none() => (path.dir, &path.names[..]),
+            _ => return None,
+        };
+        let (last, above) = names.split_last()?;
+        let enter = |dir, name| Some(self.host.cached_entry(dir, name).filter(|attr| attr.kind == FileKind::Dir)?.ino);
+        self.host.cached_entry(above.iter().try_fold(dir, enter)?, last)
     }
 
     /// The host's own session in the share or home, if the command may use it.
@@ -134,6 +144,7 @@ fn can_borrow(call: &Call) -> bool {
         // These resolve a path. A walk would take leases on the whole tree.
         Call::Request(Op::View(View::Lookup { .. } | View::Getattr { .. } | View::Readlink { .. }), None) => true,
         Call::Request(Op::View(View::Xattrs { .. }), None) => true,
+        Call::Request(Op::View(_), Some(Extension::Path(path))) => path.extents == 0 || path.mark.is_some(),
         Call::Request(Op::View(_), Some(extension)) => matches!(
             extension,
             Extension::Barrier

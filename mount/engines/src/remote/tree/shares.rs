@@ -1,15 +1,15 @@
 //! Follows a path into the share that holds it. A [`Tree`] covers one namespace, but takes paths as the user typed them.
 
-use super::Tree;
+use super::{Descent, Fetch, Tree};
 use crate::remote::entry::OPENS_IN_FLIGHT;
 use crate::remote::place::{
-    ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate, may_link_to_share,
+    ALIAS, Exit, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, may_link_to_share,
 };
 use crate::remote::session::{Cause, Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::{OptionFuture, join_all, try_join};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, Listed};
@@ -17,9 +17,21 @@ use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The sessions that a tree and its clones have opened.
-pub type ShareSessions = Arc<tokio::sync::Mutex<BTreeMap<NamespaceId, Session>>>;
+/// What a tree and its clones know of the user's shares.
+#[derive(Default)]
+pub struct OpenShares {
+    pub(super) sessions: tokio::sync::Mutex<BTreeMap<NamespaceId, Session>>,
+    was_listed: AtomicBool,
+}
+
+impl OpenShares {
+    /// Whether to list the shares during a lookup, which may not need them. The first listing also pins their keys.
+    fn should_list_early(&self) -> bool {
+        !self.was_listed.swap(true, Ordering::Relaxed) || !self.sessions.try_lock().is_ok_and(|open| open.is_empty())
+    }
+}
 
 impl Tree {
     /// The tree that holds `path`. A link to a share stands for that share's root.
@@ -50,15 +62,43 @@ impl Tree {
     }
 
     pub async fn place(&self, path: &OsStr, names: &[Name]) -> Result<Place, RemoteError> {
+        Ok(self.find_place(names, Fetch::Attributes).await.map_err(RemoteError::call(path))?.0)
+    }
+
+    /// Follows `names`, which start `path`, as far as they exist. Also returns the tree in which that ends.
+    pub(crate) async fn reach(
+        &self,
+        path: &OsStr,
+        names: &[Name],
+        fetch: Fetch,
+    ) -> Result<(Tree, Descent), RemoteError> {
+        let (place, in_home) = self.find_place(names, fetch).await.map_err(RemoteError::call(path))?;
+        let tree = self.enter_place(path, place).await?;
+        let found = match in_home.filter(|_| tree.entrance() == (Ino::root(self.root.namespace()), 0)) {
+            Some(found) => found,
+            None => {
+                let below = names.get(tree.depth..).unwrap_or_default();
+                tree.descend(tree.root, below, fetch).await.map_err(tree.error_at(path))?
+            }
+        };
+        Ok((tree, found))
+    }
+
+    /// Also returns the descent from the home's root, if one was needed.
+    async fn find_place(&self, names: &[Name], fetch: Fetch) -> Result<(Place, Option<Descent>), SessionError> {
         if names.is_empty() || !self.reaches_shares() {
-            return Ok(Place::Home);
+            return Ok((Place::Home, None));
         }
-        let mut shares = self.session.shares().await.map_err(RemoteError::call(path))?;
+        let list = || Box::pin(self.session.shares());
+        let early = OptionFuture::from(self.shares.should_list_early().then(list)).map(Option::transpose);
+        let (found, shares) = try_join(self.descend(Ino::root(self.root.namespace()), names, fetch), early).await?;
+        let Some(exit) = Exit::of(&self.session, names, &found).await? else { return Ok((Place::Home, Some(found))) };
+        let mut shares = if let Some(shares) = shares { shares } else { list().await? };
         if shares.is_empty() {
-            return Ok(Place::Home);
+            return Ok((Place::Home, Some(found)));
         }
         shares.retain(is_visible);
-        locate(&self.session, names, &shares).await.map_err(RemoteError::call(path))
+        Ok((exit.place(names, &shares)?, Some(found)))
     }
 
     pub async fn enter_place(&self, path: &OsStr, place: Place) -> Result<Tree, RemoteError> {
@@ -76,13 +116,13 @@ impl Tree {
 
     /// A share, for paths whose first `depth` names lead to its root.
     pub async fn in_share(&self, share: NamespaceId, depth: usize) -> Result<Tree, SessionError> {
-        let mut open = self.shares.lock().await;
+        let mut open = self.shares.sessions.lock().await;
         let session = match open.get(&share) {
             Some(session) => session.clone(),
             None => self.session.open_share(share).await?,
         };
         open.insert(share, session.clone());
-        Ok(Tree { depth, ..Tree::live(session, Ino::root(share)) })
+        Ok(Tree { depth, has_old_servers: Arc::clone(&self.has_old_servers), ..Tree::live(session, Ino::root(share)) })
     }
 
     /// Logs out, so that others need not wait for the sessions to expire. A mount ends a relayed session itself.
@@ -94,7 +134,7 @@ impl Tree {
     }
 
     pub async fn close_shares(&self) {
-        let open = std::mem::take(&mut *self.shares.lock().await);
+        let open = std::mem::take(&mut *self.shares.sessions.lock().await);
         join_all(open.into_values().map(Session::close)).await;
     }
 
