@@ -29,7 +29,7 @@ pub mod upload;
 
 pub use file_list::FileList;
 pub use filter::Filter;
-pub use get::{get, get_one};
+pub use get::{get, get_entry, get_one};
 pub use put::{UnreadableSource, Uploaders, put, put_one};
 pub use stream::{is_standard_input, write_content, write_entry, write_range};
 pub use target::TargetMode;

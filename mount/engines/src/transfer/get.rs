@@ -148,6 +148,14 @@ pub async fn get_one(remote: &Tree, name: &OsStr, file: &Path, reporter: &dyn Re
     get(remote, &[name.to_owned()], file, Options::default(), reporter).await
 }
 
+/// Downloads a file that the caller has opened to exactly `target`.
+pub async fn get_entry(entry: Entry, target: &Path) -> Result<()> {
+    let run = Run::new(Options::default(), &crate::report::Silent);
+    let item =
+        Item { source: Box::new(Source::named(entry, target.as_os_str())), target: target.into(), is_new: false };
+    Get::new(&run).update(&item, IfNewer::Replace, &ProgressBar::hidden()).await.map(drop)
+}
+
 /// Writes the files one after another.
 async fn get_into_stream(run: &Run<'_>, remote: &Tree, sources: &[OsString], to: &Path, stream: Stream) -> Result<()> {
     let options = run.options;
