@@ -1,5 +1,6 @@
 //! The public handle: blocking calls by path, over the engines behind the `kfs` commands.
 
+mod batch;
 mod connection;
 mod displaced;
 mod error;
@@ -12,6 +13,7 @@ mod view;
 mod watcher;
 mod writer;
 
+pub(crate) use batch::{Observer, Pair};
 pub(crate) use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
 pub use file::File;

@@ -4,7 +4,7 @@ import contextlib
 import posixpath
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import TypeVar
 
 from fsspec.callbacks import Callback
@@ -16,6 +16,8 @@ _T = TypeVar("_T")
 _MAX_THREADS = 32
 #: A source and its target.
 Pair = tuple[str, str]
+#: Copies the pairs that it can, and yields the index and size of each.
+Batch = Callable[[list[Pair]], Generator[tuple[int, int], None, None]]
 
 
 def run_all(work: Callable[[_T], object], items: Sequence[_T], stop: threading.Event | None = None) -> None:
@@ -69,10 +71,11 @@ def transfer_all(
     make_directory: Callable[[str, str], object],
     transfer: Callable[[str, str, Callback], object],
     callback: Callback,
+    batch: Batch | None = None,
 ) -> None:
     """Creates the directories from the top, so that each has its mode before its content, and then copies the rest.
 
-    After an outage or Ctrl-C, running transfers end at their next block.
+    `batch` gets the first try at each step. After an outage or Ctrl-C, running transfers end at their next block.
     """
     lock = threading.Lock()
     missing = {source for source, _ in directories}
@@ -83,18 +86,40 @@ def transfer_all(
         with lock:
             callback.relative_update(1)
 
-    def create(pair: Pair) -> None:
-        if pair[0] == "/" or posixpath.dirname(pair[0]) not in missing:
-            make_directory(*pair)
+    def has_parent(pair: Pair) -> bool:
+        return not missing or pair[0] == "/" or posixpath.dirname(pair[0]) not in missing
+
+    def create(pair: Pair, copied_size: int | None = None) -> None:
+        if has_parent(pair):
+            if copied_size is None:
+                make_directory(*pair)
             missing.discard(pair[0])
         if pair[0] in listed:
             count()
 
-    def copy(pair: Pair) -> None:
-        if posixpath.dirname(pair[0]) not in missing:
+    def copy(pair: Pair, copied_size: int | None = None) -> None:
+        if has_parent(pair):
             with callback.branched(*pair) as progress:
-                transfer(*pair, _Stoppable(progress, failures.stop))
+                if copied_size is None:
+                    transfer(*pair, _Stoppable(progress, failures.stop))
+                else:
+                    progress.set_size(copied_size)
+                    if copied_size:
+                        progress.relative_update(copied_size)
         count()
+
+    def run(work: Callable[..., None], items: list[Pair]) -> None:
+        rest = dict(enumerate(items))
+        ready = [index for index, pair in rest.items() if has_parent(pair)]
+
+        def run_batch(batch: Batch) -> None:
+            with contextlib.closing(batch([items[index] for index in ready])) as copied:
+                for number, size in copied:
+                    work(rest.pop(ready[number]), size)
+
+        if batch is not None and len(ready) > 1:
+            failures.run_all(run_batch, [batch])
+        failures.run_all(work, list(rest.values()))
 
     callback.set_size(len(pairs))
     levels: dict[int, list[Pair]] = {}
@@ -102,8 +127,8 @@ def transfer_all(
         levels.setdefault(pair[0].rstrip("/").count("/"), []).append(pair)
     with Failures() as failures:
         for depth in sorted(levels):
-            failures.run_all(create, levels[depth])
-        failures.run_all(copy, files)
+            run(create, levels[depth])
+        run(copy, files)
 
 
 class _Stoppable(Callback):

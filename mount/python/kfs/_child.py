@@ -25,7 +25,7 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/src/cli/python.rs.
-PROTOCOL = 2
+PROTOCOL = 3
 _LENGTHS = struct.Struct("<II")
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30

@@ -23,7 +23,7 @@ from . import _child, _stack, _transactions
 from ._bulk import Pair, run_all, transfer_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
-from ._local import copy_mode, replacing
+from ._local import copy_mode, get_each, put_each, replacing
 from ._reader import Reader, read_ranges
 from ._records import At, Info, Version, decode_time, decode_version, encode_path, normalize_path
 from ._removal import Removal
@@ -225,7 +225,7 @@ class KfsFileSystem(AbstractFileSystem):
             compression = None
         if "b" not in mode or mode == "rb" or "autocommit" in kwargs:
             return super().open(path, mode, compression=compression, **kwargs)
-        owner = _transactions.covering(self, [_transactions.scope(self._login), self._scope])
+        owner = self._transaction_owner()
         file = self._open(normalize_path(path), mode, autocommit=owner is None, **kwargs)
         if owner is not None and isinstance(file, Writer):
             owner.transaction.files.append(file)
@@ -329,7 +329,10 @@ class KfsFileSystem(AbstractFileSystem):
             tree.get_file(source, target, callback=progress, **kwargs)
 
         plan = _plan(listing, _as_text(rpath), LocalFileSystem(), _as_text(lpath), recursive, maxdepth)
-        transfer_all(*plan, partial(_download_directory, listing.tree), _refusing_links(listing, download), callback)
+        is_plain = not kwargs and type(self).get_file is KfsFileSystem.get_file
+        batch = partial(get_each, self._login, listing.tree.at) if is_plain else None
+        create = partial(_download_directory, listing.tree)
+        transfer_all(*plan, create, _refusing_links(listing, download), callback, batch)
 
     # Writing
 
@@ -378,7 +381,9 @@ class KfsFileSystem(AbstractFileSystem):
         lpath, rpath = _as_text(lpath), _as_text(rpath)
         pairs = pair(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
         parents = {os.path.dirname(source) for source, _ in pairs}
-        transfer_all(pairs, directories(pairs, lpath, rpath, os.path.isdir), create, upload, callback)
+        is_plain = not kwargs and type(self).put_file is KfsFileSystem.put_file and self._at is None
+        batch = partial(put_each, self._login) if is_plain and self._transaction_owner() is None else None
+        transfer_all(pairs, directories(pairs, lpath, rpath, os.path.isdir), create, upload, callback, batch)
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         """Copies on the server, unless the copy enters or leaves a share."""
@@ -465,6 +470,9 @@ class KfsFileSystem(AbstractFileSystem):
 
     def _call(self, op: str, path: Path, **arguments: object) -> Any:
         return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)
+
+    def _transaction_owner(self) -> Any:
+        return _transactions.covering(self, [_transactions.scope(self._login), self._scope])
 
     def _tree(self, at: When | None = None) -> Tree:
         return Tree(self._login, _pin(at) or self._at)

@@ -112,8 +112,10 @@ def directories(pairs: list[Pair], source: Any, target: Any, is_directory: Calla
     found = {pair[0]: pair[1] for pair in pairs if is_directory(pair[0])}
     if pairs and isinstance(source, str) and isinstance(target, str):
         top = posixpath.commonpath([path for path, _ in pairs])
+        visited = {top}
         for path, copy in pairs:
-            while path != top:
+            while path not in visited:
+                visited.add(path)
                 path, copy = posixpath.dirname(path), posixpath.dirname(copy)
                 if path != top or not has_magic(source):
                     found.setdefault(path, copy)

@@ -147,9 +147,14 @@ impl Namespace {
         &self,
         change: impl Future<Output = Result<T, E>>,
     ) -> anyhow::Result<()> {
-        let client = &self.uploader.client;
-        let lost_before = client.lost_changes();
+        let lost_before = self.uploader.client.lost_changes();
         change.await.map_err(Into::<anyhow::Error>::into)?;
+        self.confirm(lost_before).await
+    }
+
+    /// Waits like `fsync` for the changes that were made since the client had lost this many.
+    pub async fn confirm(&self, lost_before: u64) -> anyhow::Result<()> {
+        let client = &self.uploader.client;
         client.sync(&client.patience()).await.map_err(SessionError::from)?;
         Ok(self.ensure_no_loss(lost_before)?)
     }

@@ -1,5 +1,6 @@
 //! The calls that read the tree, as it is now or as it was.
 
+use super::batch::unless_outage;
 use super::connection::Connection;
 use super::file::{File, pin};
 use super::{DirEntry, Error, ErrorKind, Metadata, Result, engine_kind, is_reserved};
@@ -177,16 +178,11 @@ impl View {
     }
 
     /// Opens a path with one lookup in its parent, which the whole batch resolves once.
-    async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
+    pub(super) async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
         if let Some((dir, name)) = split(path)
             && let Some(parent) = parents.get(&dir)
         {
-            let open_dir = || async {
-                match self.open(home, &dir).await {
-                    Err(error) if is_connection_failure(&error) => Err(error),
-                    dir => Ok(dir.ok()),
-                }
-            };
+            let open_dir = || async { unless_outage(self.open(home, &dir).await) };
             if let Some(dir) = parent.get_or_try_init(open_dir).await? {
                 match dir.child(name).await {
                     Ok(entry) if entry.attr.kind == FileKind::File => return Ok(entry),
@@ -253,12 +249,12 @@ fn is_virtual(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
 }
 
-fn parents_of<'a>(paths: impl Iterator<Item = &'a OsStr>) -> Parents {
+pub(super) fn parents_of<'a, T>(paths: impl Iterator<Item = &'a OsStr>) -> BTreeMap<OsString, OnceCell<T>> {
     paths.filter_map(|path| Some((split(path)?.0, OnceCell::new()))).collect()
 }
 
 /// The parent and the last name. `None` for the root or an invalid path.
-fn split(path: &OsStr) -> Option<(OsString, proto::Name)> {
+pub(super) fn split(path: &OsStr) -> Option<(OsString, proto::Name)> {
     let mut names = names(path).ok()?;
     names.pop().map(|name| (path_of(&names), name))
 }

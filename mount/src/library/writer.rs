@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Destination, Tree, means_directory, umask};
+use kfs_engines::transfer::flow::Allowance;
 use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Expected, FileKind, Refusal};
@@ -156,7 +157,6 @@ async fn upload(
     mut closing: watch::Receiver<()>,
 ) -> anyhow::Result<Attr> {
     let Namespace { uploader, flow } = namespace;
-    let lost_before = uploader.client.lost_changes();
     let mut receive = async || {
         tokio::select! {
             block = input.recv() => block.context("the writer was dropped"),
@@ -182,9 +182,22 @@ async fn upload(
         is_paused = matches!(block, Some(Block::Pause));
         anyhow::Ok(block)
     };
+    store(namespace, target, intent, next, &allowance).await
+}
+
+/// Uploads blocks until `next` returns `None`, and publishes them.
+pub(super) async fn store(
+    namespace: &Namespace,
+    target: &Target,
+    intent: Intent,
+    next: impl AsyncFnMut() -> anyhow::Result<Option<Block>>,
+    allowance: &Allowance<'_>,
+) -> anyhow::Result<Attr> {
+    let uploader = &namespace.uploader;
+    let lost_before = uploader.client.lost_changes();
     let sent = if intent == Intent::Append { &target.for_append() } else { target };
     // Without a resume key, a failure removes the temporary file.
-    let uploaded = uploader.send(sent, None, None, next, &allowance, &ProgressBar::hidden()).await?;
+    let uploaded = uploader.send(sent, None, None, next, allowance, &ProgressBar::hidden()).await?;
     // A file with a gap must not replace the old one.
     if let Err(error) = namespace.ensure_no_loss(lost_before) {
         drop(uploaded);

@@ -2,6 +2,7 @@
 //!
 //! A request gets any number of frames with the key `part`, and then one with `done` or `error`.
 
+use crate::library::Observer;
 use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
 use serde::de::DeserializeOwned;
@@ -54,6 +55,13 @@ impl Channel {
         while !self.is_cancelled() {
             tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
+    }
+}
+
+impl Observer for Channel {
+    fn copied(&self, pairs: &[(usize, u64)]) {
+        // This fails only if the socket is closed, which cancels the request.
+        let _ = self.send(&json!({ "part": pairs }), &[]);
     }
 
     /// Whether Python has sent its next request, or closed the socket.

@@ -2,7 +2,7 @@
 
 use super::channel::Channel;
 use crate::cli::author;
-use crate::library::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
+use crate::library::{Error, File, Intent, Kfs, Metadata, Pair, Result, Watcher, Writer};
 use kfs_engines::transfer::attributes::{inherit, local_mode};
 use proto::message::ChangeKind;
 use serde::Deserialize;
@@ -48,6 +48,14 @@ enum Request {
     ReadRanges {
         ranges: Vec<(RemotePath, i64, Option<i64>)>,
         at: At,
+    },
+    /// Each part of the reply lists pairs that are copied. Python copies the others itself.
+    GetEach {
+        pairs: Vec<(RemotePath, RemotePath)>,
+        at: At,
+    },
+    PutEach {
+        pairs: Vec<(RemotePath, RemotePath)>,
     },
     Versions {
         path: RemotePath,
@@ -156,6 +164,9 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 Err(error) => channel.send(&json!({ "part": [index, describe_error(&error)] }), &[]),
             })?;
         }
+        (Request::GetEach { .. } | Request::PutEach { .. }, _) if !has_rights_of_python() => {}
+        (Request::GetEach { pairs, at }, _) => view(at).get_each(&decode_pairs(pairs), channel)?,
+        (Request::PutEach { pairs }, _) => kfs.put_each(&decode_pairs(pairs), channel)?,
         (Request::Versions { path }, _) => {
             return Ok(Value::from_iter(kfs.versions(path.0)?.iter().map(|version| {
                 let (info, author) = (describe(&version.path, &version.metadata), version.author.as_ref());
@@ -203,6 +214,22 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         _ => return Err(io::Error::other("the file is not open for this call; open it again").into()),
     }
     Ok(Value::Null)
+}
+
+/// Whether this process may act for Python on local files. Python can have changed its user, umask or root since the start.
+fn has_rights_of_python() -> bool {
+    let rights = |pid: u32| {
+        let status = String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/status")).ok()?).into_owned();
+        let is_right =
+            |line: &&str| ["Umask", "Uid", "Gid", "Groups", "CapEff"].iter().any(|key| line.starts_with(key));
+        let links = ["root", "ns/mnt"].map(|link| std::fs::read_link(format!("/proc/{pid}/{link}")).ok());
+        Some((String::from_iter(status.lines().filter(is_right)), links))
+    };
+    rights(std::process::id()).is_some_and(|own| rights(std::os::unix::process::parent_id()) == Some(own))
+}
+
+fn decode_pairs(pairs: Vec<(RemotePath, RemotePath)>) -> Vec<Pair> {
+    pairs.into_iter().map(|(source, target)| (source.0, target.0)).collect()
 }
 
 fn describe(path: &Path, metadata: &Metadata) -> Value {
