@@ -127,10 +127,10 @@ impl Exit {
         Ok(is_link_target(&target).then_some(Exit { depth, target: Some(target) }))
     }
 
-    pub fn place(self, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
-        let Exit { depth, target } = self;
-        let Some(target) = target else { return below_shared(&names[depth..], depth, shares) };
-        let share = shares.iter().find(|share| link_target(share) == target);
+    pub fn place(&self, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
+        let depth = self.depth;
+        let Some(target) = &self.target else { return below_shared(&names[depth..], depth, shares) };
+        let share = shares.iter().find(|share| link_target(share) == *target);
         Ok(share.map_or(Place::Home, |share| Place::Share { share: Box::new(share.clone()), depth }))
     }
 }

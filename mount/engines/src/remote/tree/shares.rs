@@ -5,31 +5,32 @@ use crate::remote::entry::OPENS_IN_FLIGHT;
 use crate::remote::place::{
     ALIAS, Exit, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, may_link_to_share,
 };
-use crate::remote::session::{Cause, Session, SessionError};
+use crate::remote::session::{Cause, Failure, Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use bytes::Bytes;
-use futures_util::future::{OptionFuture, join_all, try_join};
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::future::{join_all, try_join};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
-use proto::message::{Attr, FileKind, Listed};
+use proto::message::{Attr, FileKind, Listed, ShareInfo};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// What a tree and its clones know of the user's shares.
 #[derive(Default)]
 pub struct OpenShares {
     pub(super) sessions: tokio::sync::Mutex<BTreeMap<NamespaceId, Session>>,
-    was_listed: AtomicBool,
+    has_started: AtomicBool,
+    /// The visible shares of the last listing.
+    listed: Mutex<Option<Arc<[ShareInfo]>>>,
 }
 
 impl OpenShares {
-    /// Whether to list the shares during a lookup, which may not need them. The first listing also pins their keys.
-    fn should_list_early(&self) -> bool {
-        !self.was_listed.swap(true, Ordering::Relaxed) || !self.sessions.try_lock().is_ok_and(|open| open.is_empty())
+    fn listed(&self) -> MutexGuard<'_, Option<Arc<[ShareInfo]>>> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -62,43 +63,65 @@ impl Tree {
     }
 
     pub async fn place(&self, path: &OsStr, names: &[Name]) -> Result<Place, RemoteError> {
-        Ok(self.find_place(names, Fetch::Attributes).await.map_err(RemoteError::call(path))?.0)
+        let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(RemoteError::call(path))?;
+        self.place_behind(exit, names).await.map_err(RemoteError::call(path))
     }
 
-    /// Follows `names`, which start `path`, as far as they exist. Also returns the tree in which that ends.
+    /// Follows the `names` of `path` as far as they exist. Also returns the tree in which that ends.
     pub(crate) async fn reach(
         &self,
         path: &OsStr,
         names: &[Name],
         fetch: Fetch,
     ) -> Result<(Tree, Descent), RemoteError> {
-        let (place, in_home) = self.find_place(names, fetch).await.map_err(RemoteError::call(path))?;
-        let tree = self.enter_place(path, place).await?;
-        let found = match in_home.filter(|_| tree.entrance() == (Ino::root(self.root.namespace()), 0)) {
-            Some(found) => found,
-            None => {
-                let below = names.get(tree.depth..).unwrap_or_default();
-                tree.descend(tree.root, below, fetch).await.map_err(tree.error_at(path))?
-            }
+        let (exit, in_home) = self.find_exit(names, fetch).await.map_err(RemoteError::call(path))?;
+        let descend = async |tree: Tree| {
+            let found = tree.descend(tree.root, names.get(tree.depth..).unwrap_or_default(), fetch).await?;
+            Ok((tree, found))
         };
-        Ok((tree, found))
+        // The server refuses this attempt if the user has lost the share. Only then is a new listing needed.
+        let listed = self.shares.listed().clone();
+        if let Some((exit, listed)) = exit.as_ref().zip(listed)
+            && let Ok(Place::Share { share, depth }) = exit.place(names, &listed)
+            && depth < names.len()
+        {
+            match async { descend(self.in_share(share.namespace, depth).await?).await }.await {
+                Err(SessionError::Failed(Failure { cause, .. })) if !matches!(cause, Cause::Transient) => {}
+                Err(SessionError::Refused(_)) => {}
+                reached => return reached.map_err(RemoteError::call(path)),
+            }
+        }
+        let place = self.place_behind(exit, names).await.map_err(RemoteError::call(path))?;
+        let tree = self.enter_place(path, place).await?;
+        match in_home.filter(|_| tree.entrance() == (Ino::root(self.root.namespace()), 0)) {
+            Some(found) => Ok((tree, found)),
+            None => descend(tree).await.map_err(self.error_at(path)),
+        }
     }
 
     /// Also returns the descent from the home's root, if one was needed.
-    async fn find_place(&self, names: &[Name], fetch: Fetch) -> Result<(Place, Option<Descent>), SessionError> {
+    async fn find_exit(&self, names: &[Name], fetch: Fetch) -> Result<(Option<Exit>, Option<Descent>), SessionError> {
         if names.is_empty() || !self.reaches_shares() {
-            return Ok((Place::Home, None));
+            return Ok((None, None));
         }
-        let list = || Box::pin(self.session.shares());
-        let early = OptionFuture::from(self.shares.should_list_early().then(list)).map(Option::transpose);
-        let (found, shares) = try_join(self.descend(Ino::root(self.root.namespace()), names, fetch), early).await?;
-        let Some(exit) = Exit::of(&self.session, names, &found).await? else { return Ok((Place::Home, Some(found))) };
-        let mut shares = if let Some(shares) = shares { shares } else { list().await? };
-        if shares.is_empty() {
-            return Ok((Place::Home, Some(found)));
-        }
-        shares.retain(is_visible);
-        Ok((exit.place(names, &shares)?, Some(found)))
+        // The first path needs no listing unless it enters a share, but a listing also pins the shares' keys.
+        let is_first = !self.shares.has_started.swap(true, Ordering::Relaxed);
+        let list = async { if is_first { self.list_shares().await.map(drop) } else { Ok(()) } };
+        let (found, ()) = try_join(self.descend(Ino::root(self.root.namespace()), names, fetch), list).await?;
+        Ok((Exit::of(&self.session, names, &found).await?, Some(found)))
+    }
+
+    async fn place_behind(&self, exit: Option<Exit>, names: &[Name]) -> Result<Place, SessionError> {
+        let Some(exit) = exit else { return Ok(Place::Home) };
+        self.list_shares().await?.map_or(Ok(Place::Home), |shares| exit.place(names, &shares))
+    }
+
+    /// The visible shares, or `None` if there are no shares at all.
+    async fn list_shares(&self) -> Result<Option<Arc<[ShareInfo]>>, SessionError> {
+        let all = Box::pin(self.session.shares()).await?;
+        let visible = (!all.is_empty()).then(|| all.into_iter().filter(is_visible).collect());
+        self.shares.listed().clone_from(&visible);
+        Ok(visible)
     }
 
     pub async fn enter_place(&self, path: &OsStr, place: Place) -> Result<Tree, RemoteError> {
