@@ -129,6 +129,8 @@ impl Backup {
 
     /// Deletes the unfinished backup to free its space.
     pub fn discard(&self) {
+        // The run may have been cancelled in its last step, and a manifest would mark the rest as finished.
+        let _ = fs::remove_file(self.dir.join(manifest::FILE));
         for path in ["state", "packs", "cluster.key", "recovery.pub"].map(|name| self.dir.join(name)) {
             if let Err(error) = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) } {
                 tracing::warn!("cannot delete {path:?}: {error}; delete it before the next backup");

@@ -10,7 +10,7 @@ use proto::message::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,8 +137,7 @@ impl MetadataDisk {
 }
 
 pub(crate) fn is_same_filesystem(one: &Path, other: &Path) -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    device(one) == device(other)
+    super::shared::device(one) == super::shared::device(other)
 }
 
 /// The ballast file's size. It is so small that deleting it does not resume ingest, which needs half of the reserve.

@@ -6,9 +6,11 @@ use super::{Databases, Files, reserve_bytes};
 use anyhow::{Result, ensure};
 use rustix::fs::{Dev, makedev};
 use std::fs::{self, File};
+use std::future::poll_fn;
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -57,17 +59,15 @@ impl TargetDisk {
 
     /// Runs `work`, and cancels it once a server can spare no more.
     pub async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let running_low = async {
-            loop {
-                self.ensure_spare(0)?;
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            error = running_low, if self.is_shared() => error,
-            result = work => result,
-        }
+        let mut work = pin!(work);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        poll_fn(|context| {
+            // The timer covers other threads' writes. A fast disk takes megabytes between two ticks, so every step checks.
+            while self.is_shared() && ticks.poll_tick(context).is_ready() {}
+            self.ensure_spare(0)?;
+            work.as_mut().poll(context)
+        })
+        .await
     }
 }
 
@@ -102,7 +102,7 @@ fn storage_dirs(data: &Path) -> [PathBuf; 2] {
     [data.join("state"), data.join("packs")]
 }
 
-fn device(path: &Path) -> Option<Dev> {
+pub(super) fn device(path: &Path) -> Option<Dev> {
     path.metadata().ok().map(|metadata| metadata.dev())
 }
 
