@@ -83,7 +83,7 @@ struct ChoiceArgs {
     /// End --send-only or --receive-only.
     #[arg(long, group = "direction")]
     two_way: bool,
-    /// Obey .gitignore files too, on every machine. It creates DIR/.kfsignore-git; delete that file to end it.
+    /// Obey .gitignore files too, on every machine. It creates .kfsignore-git in DIR and in each project.
     #[arg(long)]
     gitignore: bool,
     /// Limit each direction to RATE bytes per second, like 500K or 2M; 0 is no limit. DIR remembers it.

@@ -103,7 +103,10 @@ pub fn plan(items: &Items) -> Plan {
     let returning = actions.iter().filter(|action| action.step == Step::Mkdir(Side::Remote));
     let returning = BTreeSet::from_iter(returning.map(|action| action.path.clone()));
     let rules = kept.extract_if(.., |path| items[path].covers_files && returning.contains(&path.parent()));
-    actions.extend(rules.map(|path| Action { path, step: Step::Copy(Side::Remote) }));
+    for path in rules {
+        let is_dir = items[&path].now.local.is_some_and(|node| node.is_dir());
+        actions.push(Action { path, step: if is_dir { Step::Mkdir(Side::Remote) } else { Step::Copy(Side::Remote) } });
+    }
     // Nothing can be created below a name that is still a file on one side.
     let creates = |step: &Step| matches!(step, Step::Mkdir(_) | Step::Copy(_));
     actions.retain(|action| !creates(&action.step) || !action.path.is_within_any(&blocked));

@@ -31,25 +31,32 @@ fn git_starts_no_hold_and_works_after_a_conflict() {
 }
 
 #[test]
-fn a_repository_that_moves_to_another_synced_folder_keeps_its_ignored_files_local() {
-    let user = User::add(shared(), "marker-mover");
-    user.sh("git init -q a/app; echo env >a/app/.gitignore; echo private >a/app/env; mkdir b");
-    user.output("sync a --once --init /s --gitignore");
-    user.output("cp -r --delete /s/app /mirror");
-    user.sh("mv a/app b; mkdir c; echo private >c/env");
-    user.output("sync b --once --init /plain");
-    user.output("sync c --once --init /mirror");
-    for dir in ["/plain/app", "/mirror"] {
-        assert_eq!(user.output(&format!("ls {dir}")), ".git\n.gitignore\n");
+fn a_project_that_moves_to_another_synced_folder_keeps_its_ignored_files_local() {
+    let kinds = [("git init -q", ".git\n.gitignore\n"), ("mkdir -p", ".gitignore\n.kfsignore-git\n")];
+    for (number, (create, entries)) in kinds.into_iter().enumerate() {
+        for direction in ["two-way", "send-only"] {
+            let user = User::add(shared(), &format!("mover-{number}-{direction}"));
+            user.sh(&format!("{create} a/app; echo env >a/app/.gitignore; echo private >a/app/env; mkdir b"));
+            user.output(&format!("sync a --once --init /s --gitignore --{direction}"));
+            user.output("cp -r --delete /s/app /mirror");
+            user.sh("mv a/app b; mkdir c; echo private >c/env");
+            user.output("sync b --once --init /plain");
+            user.output("sync c --once --init /mirror");
+            for dir in ["/plain/app", "/mirror"] {
+                assert_eq!(user.output(&format!("ls {dir}")), entries, "{create}, {direction}: {dir}");
+            }
+        }
     }
 }
 
 #[test]
 fn a_project_that_is_copied_into_a_share_keeps_its_ignored_files_local() {
     let [owner, member] = ["marker-owner", "marker-member"].map(|name| User::add(shared(), name));
-    owner.sh("mkdir -p a/{app,letters}; echo env >a/app/.gitignore");
+    owner.sh("mkdir -p a/letters app; echo env >app/.gitignore");
     for words in [
         "sync a --once --init /s --gitignore",
+        // No sync sees this project, so it has no marker of its own.
+        "put -r app /s",
         "mkdir /team",
         "share /team marker-member --rw",
         "cp -r /s/app /s/letters /team",

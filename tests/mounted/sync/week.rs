@@ -122,13 +122,13 @@ impl Week {
         self.user.sh(&format!("{TOOLS}; cd {dir}; {script}"));
     }
 
-    /// Sync must add nothing but a repository's marker to the result of the script, and bring it to the other machines.
+    /// Sync must add nothing but a project's marker to the result of the script, and bring it to the other machines.
     fn step(&self, machine: &str, script: &str) {
         let private = self.private_files();
         self.run(machine, script);
         let tree = || {
             let mut tree = self.user.tree(machine);
-            tree.retain(|path, _| !path.ends_with(".git/.kfsignore-git"));
+            tree.retain(|path, _| !path.ends_with(".kfsignore-git"));
             tree
         };
         let result = tree();

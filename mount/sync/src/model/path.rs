@@ -105,7 +105,11 @@ impl RelPath {
     /// The directory whose rules the file can change. A marker in `.git` applies to the work tree.
     pub fn ruled_dir(&self) -> Option<RelPath> {
         let dir = self.may_have_rules().then(|| self.parent())?;
-        Some(if self.name() == GIT_MARKER.as_bytes() && dir.is_dot_git() { dir.parent() } else { dir })
+        Some(if self.is_git_marker() && dir.is_dot_git() { dir.parent() } else { dir })
+    }
+
+    pub fn is_git_marker(&self) -> bool {
+        self.name() == GIT_MARKER.as_bytes()
     }
 
     pub fn is_dot_git(&self) -> bool {

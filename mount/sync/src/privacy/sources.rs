@@ -55,10 +55,11 @@ impl Sources {
         let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
         let dirs = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
         for (path, item) in items.iter_mut().filter(|(_, item)| item.now.remote.is_none() && item.base.is_some()) {
-            let is_file = item.now.local.is_some_and(|node| !node.is_dir()) && frozen != Some(Side::Local);
-            // A needless marker must not keep a deleted `.git` alive.
-            let is_needed = |dir: &RelPath| !path.parent().is_dot_git() || self.git_dirs.contains(dir);
-            item.covers_files = is_file && self.governed_by(path).any(|dir| dirs.contains(&dir) && is_needed(&dir));
+            let is_source = item.now.local.is_some_and(|node| !node.is_dir() || path.is_git_marker());
+            let is_kept = is_source && frozen != Some(Side::Local);
+            // A needless marker must not keep a deleted project alive.
+            let is_needed = |dir: &RelPath| !path.is_git_marker() || self.git_dirs.contains(dir);
+            item.covers_files = is_kept && self.governed_by(path).any(|dir| dirs.contains(&dir) && is_needed(&dir));
         }
     }
 
@@ -66,7 +67,8 @@ impl Sources {
     pub fn postpone_transfers(&mut self, actions: &mut Vec<Action>) {
         for Action { path, step } in actions.iter() {
             let is_incoming =
-                matches!(step, Step::Copy(Side::Local) | Step::Compare | Step::Rename { side: Some(Side::Local), .. });
+                matches!(step, Step::Copy(Side::Local) | Step::Compare | Step::Rename { side: Some(Side::Local), .. })
+                    || *step == Step::Mkdir(Side::Local) && path.is_git_marker();
             if is_incoming && self.governed_by(path).next().is_some() {
                 self.awaited.insert(path.clone());
             }

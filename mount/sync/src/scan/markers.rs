@@ -2,26 +2,53 @@
 
 use super::Scan;
 use crate::local::Disk;
-use crate::model::{GIT_MARKER, RelPath, Scope};
+use crate::model::{DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, RelPath, Scope, Side};
 use crate::privacy::Sources;
 
-/// Gives each repository that obeys git's rules a marker in its `.git`, where every copy or move by any program takes it
-/// along, and git neither lists nor cleans it. Returns the new files.
-pub(super) fn create_in_repositories(scan: &Scan, scope: &Scope, sources: &Sources, disk: &Disk) -> Vec<RelPath> {
-    let repositories = scan.items.iter().filter(|(dir, item)| {
-        let is_synced = item.skip.is_none() && item.frozen.is_none() && !item.is_pruned;
-        // A new file would undo a deletion of the repository.
-        let has_head = || {
-            let head = scan.items.get(&dir.join(b"HEAD"));
-            head.is_none_or(|head| head.base.is_none() || head.now.remote.is_some())
-                && disk.join(dir).join("HEAD").exists()
+/// Gives each project that obeys git's rules a marker which every copy or move by any program takes along, and which git
+/// does not list. Returns the new markers.
+pub(super) fn create_in_projects(scan: &Scan, scope: &Scope, sources: &Sources, disk: &Disk) -> Vec<RelPath> {
+    let mut created = Vec::new();
+    for (dir, item) in &scan.items {
+        let is_synced = item.skip.is_none() && item.frozen != Some(Side::Remote) && !item.is_pruned;
+        let is_dir = item.now.local.is_some_and(|node| node.is_dir());
+        if !is_dir || !is_synced || !sources.obeys_git(dir) || !scope.covers(dir) {
+            continue;
+        }
+        let marker = dir.join(GIT_MARKER.as_bytes());
+        if scan.items.contains_key(&marker) {
+            continue;
+        }
+        // A project that belongs to another account still syncs, so failures are ignored.
+        let is_created = if dir.is_dot_git() {
+            let is_repository = scope.covers_tree(dir) && remains(scan, disk, &dir.join(b"HEAD"));
+            is_repository && !disk.join(&marker).exists() && disk.create(&marker, b"").is_ok()
+        } else {
+            // A new directory reaches the server once it has stopped growing, so its `.git` has arrived by then.
+            let is_complete = item.base.is_some() && item.now.remote.is_some();
+            // After a later `git init`, git would commit a file, but it overlooks an empty directory.
+            is_complete && is_project_without_git_dir(scan, disk, dir) && disk.mkdir(&marker, 0o755).is_ok()
         };
-        dir.is_dot_git() && is_synced && sources.obeys_git(dir) && scope.covers_tree(dir) && has_head()
-    });
-    let markers = repositories.map(|(dir, _)| dir.join(GIT_MARKER.as_bytes()));
-    let missing = markers.filter(|marker| !scan.items.contains_key(marker) && !disk.join(marker).exists());
-    // A repository that belongs to another account still syncs.
-    missing.filter(|marker| disk.create(marker, b"").is_ok()).collect()
+        created.extend(is_created.then_some(marker));
+    }
+    created
+}
+
+/// Whether the directory has a `.gitignore`, and is a submodule, a further work tree or outside every repository.
+fn is_project_without_git_dir(scan: &Scan, disk: &Disk, dir: &RelPath) -> bool {
+    let has_dot_git = |dir: &RelPath| {
+        let dot_git = dir.join(DOT_GIT.as_bytes());
+        scan.items.contains_key(&dot_git) || disk.join(&dot_git).exists()
+    };
+    remains(scan, disk, &dir.join(GIT_IGNORE_FILE.as_bytes()))
+        && (disk.join(dir).join(DOT_GIT).is_file()
+            || !dir.ancestry().chain([RelPath::default()]).any(|it| has_dot_git(&it)))
+}
+
+/// Whether the file exists, and the server has not deleted it. A new marker would undo the deletion of its project.
+fn remains(scan: &Scan, disk: &Disk, file: &RelPath) -> bool {
+    scan.items.get(file).is_none_or(|item| item.base.is_none() || item.now.remote.is_some())
+        && disk.join(file).is_file()
 }
 
 /// Creates the markers that the scan has missed. Returns the directories that have a new one.

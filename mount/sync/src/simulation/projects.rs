@@ -12,7 +12,8 @@ const PROJECT: &str = "mkdir app; echo env >app/.gitignore; echo secret >app/env
 fn the_marker_follows_a_project_into_a_share() {
     for (top, moves) in [(".", "mv app team/"), ("work", "mv app ../team/")] {
         Laptop::test(async |laptop| {
-            laptop.sh(&format!("cd {top}; touch .kfsignore-git; {PROJECT}"));
+            // Inside a repository, the project gets no marker of its own.
+            laptop.sh(&format!("cd {top}; mkdir .git; touch .kfsignore-git; {PROJECT}"));
             laptop.sync().await;
             assert_eq!(laptop.server().await.matches(".kfsignore-git").count(), 1);
             laptop.sh(&format!("cd {top}; {moves}"));
@@ -47,6 +48,51 @@ fn a_repository_keeps_its_rules_in_a_folder_without_a_marker() {
             assert!(server.contains("app/main=code") && !server.contains("secret"), "{server}");
         });
     }
+}
+
+#[test]
+fn a_project_without_a_git_directory_keeps_its_rules_in_any_copy() {
+    for (extra, keeps_running) in [("true", false), ("true", true), ("echo gitdir: /elsewhere >app/.git", false)] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("cd work; touch .kfsignore-git; {PROJECT}; {extra}"));
+            let status = if keeps_running { laptop.settle().await.unwrap() } else { laptop.sync().await };
+            assert_eq!(status.named(), []);
+            laptop.sh("mv work/app ..; rm work/.kfsignore-git");
+            laptop.sync().await;
+            laptop.sh("cp -r ../app team/");
+            assert_eq!(laptop.sync().await.named(), []);
+            let mut other = laptop.other_device(User::Bob);
+            laptop.switch(&mut other);
+            laptop.sh("mkdir app; echo secret >app/env; echo code >app/main");
+            let status = if keeps_running { laptop.settle().await.unwrap() } else { laptop.sync().await };
+            assert_eq!(status.named(), []);
+            let server = laptop.server().await;
+            assert!(server.contains("app/main=code") && !server.contains("secret"), "{server}");
+
+            // The owner deletes the project. The member's file keeps its rules, and brings nothing back.
+            for script in ["true", "rm -r team/app"] {
+                laptop.switch(&mut other);
+                laptop.sh(script);
+                laptop.sync().await;
+                laptop.switch(&mut other);
+                assert_eq!(laptop.sync().await.questions(), [] as [&str; 0]);
+            }
+            laptop.sh("test -e app/env -a ! -e app/main");
+            assert!(!laptop.server().await.contains("app/"));
+        });
+    }
+}
+
+#[test]
+fn git_never_sees_a_projects_marker() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("touch .kfsignore-git; {PROJECT}"));
+        laptop.sync().await;
+        laptop.sh("cd app; test -e .kfsignore-git; git init -q --template=; mkdir lib; echo built >lib/.gitignore");
+        laptop.sync().await;
+        laptop.sh("test ! -e app/lib/.kfsignore-git");
+        assert_eq!(laptop.sh("cd app; git add .; git ls-files"), ".gitignore\nlib/.gitignore\n");
+    });
 }
 
 #[test]
