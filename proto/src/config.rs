@@ -191,6 +191,13 @@ impl Config {
         self
     }
 
+    /// Opens the connections for an upload of this size during the login.
+    #[doc(hidden)]
+    pub fn for_upload(mut self, bytes: u64) -> Self {
+        self.kafka.0.insert(properties::UPLOAD_BYTES.to_owned(), bytes.to_string());
+        self
+    }
+
     /// Where the server serves metrics.
     pub fn server_metrics(&self) -> Option<std::net::SocketAddr> {
         self.kafka.0.get(SERVER_METRICS)?.parse().ok()

@@ -199,6 +199,10 @@ pub trait Log: Send + Sync + 'static {
     /// Starts to connect for a [`Log::read_from`] of one partition that will follow soon. Does not wait.
     fn prepare_read(&self, _topic: Topic) {}
 
+    /// Announces that this much content will soon be appended to `chunks`, or read from `bulk`. Does not wait.
+    #[doc(hidden)]
+    fn prepare_transfer(&self, _topic: Topic, _bytes: u64) {}
+
     /// Whether a client should connect for downloads before it needs one.
     fn expects_downloads(&self) -> bool {
         true

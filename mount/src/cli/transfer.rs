@@ -80,7 +80,7 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     // If a local glob matches nothing, the target is the only path.
     let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then_some(root);
     let (sources, to) = args.flags.copy.split(&args.paths, default)?;
-    let config = load_config(&args.access.options())?;
+    let config = load_config(&args.access.options())?.for_upload(args.flags.certain_upload_bytes(sources));
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
     let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run && !args.flags.copy.yes;
@@ -128,6 +128,15 @@ pub(super) async fn download(
 }
 
 impl Flags {
+    /// The size of the named files, unless a flag may skip or slow down their upload.
+    fn certain_upload_bytes(&self, sources: &[OsString]) -> u64 {
+        if self.update || self.copy.dry_run || self.bwlimit != Rate::default() {
+            return 0;
+        }
+        let files = sources.iter().filter_map(|source| Path::new(source).symlink_metadata().ok());
+        files.filter(|file| file.is_file()).map(|file| file.len()).fold(0, u64::saturating_add)
+    }
+
     async fn run(
         &self,
         transfer: Transfer<'_>,

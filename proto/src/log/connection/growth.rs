@@ -1,9 +1,11 @@
 //! Decides how many extra connections carry the content of one direction. It reads no clock and does no I/O.
 //!
 //! A broker's socket buffers let one connection move only about one buffer per round trip. Connections are added while
-//! each of them keeps that pace, and closed once the peak rate no longer needs them.
+//! each of them keeps that pace, and closed once the peak rate no longer needs them. On a known link, a transfer
+//! [resumes](Growth::resume) with the number that helped before.
 
 use super::backoff::Backoff;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The limit on a process's connections to one broker.
@@ -50,6 +52,15 @@ pub enum Carriers {
     Steady(usize),
 }
 
+/// What a transfer has shown about its link.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The extra connections that help.
+    pub extra: usize,
+    /// The bytes per second of a single connection.
+    pub single_rate: f64,
+}
+
 pub struct Growth {
     now: Duration,
     extra: usize,
@@ -60,12 +71,14 @@ pub struct Growth {
     period: Period,
     backoff: Backoff,
     not_before: Duration,
+    finding: Option<Finding>,
 }
 
 /// The samples since the last decision.
 #[derive(Default)]
 struct Period {
     time: Duration,
+    backlogged_time: Duration,
     bytes: u64,
     peak_rate: f64,
 }
@@ -74,12 +87,31 @@ impl Growth {
     pub fn new(seed: u64) -> Growth {
         let (now, large_buffers_until, period, not_before) = Default::default();
         let backoff = Backoff::new(REVIEW_INTERVAL, MAX_BACKOFF, seed);
-        Growth { now, extra: 0, single_rate: 0.0, large_buffers_until, period, backoff, not_before }
+        Growth { now, extra: 0, single_rate: 0.0, large_buffers_until, period, backoff, not_before, finding: None }
     }
 
     /// How many extra connections are wanted.
     pub fn extra(&self) -> usize {
         self.extra
+    }
+
+    /// Whether one connection is busy with a transfer that could use more.
+    pub fn has_large_transfer(&self) -> bool {
+        self.extra == 0 && self.period.bytes >= MIN_TRANSFER_BYTES
+    }
+
+    /// Skips the measurements, and wants the connections of an earlier finding at once.
+    pub fn resume(&mut self, known: Finding) {
+        let may_grow = self.now >= self.not_before.max(self.large_buffers_until);
+        if may_grow && known.extra > self.extra && known.single_rate >= MIN_RATE {
+            self.single_rate = known.single_rate;
+            self.set_extra(known.extra.min(MAX_CONNECTIONS - 1));
+        }
+    }
+
+    /// The latest finding since the previous call.
+    pub fn take_finding(&mut self) -> Option<Finding> {
+        self.finding.take()
     }
 
     /// A sample should span several round trips, because a limited connection moves one burst in each.
@@ -91,8 +123,12 @@ impl Growth {
         self.now += elapsed;
         let rate = flow.bytes as f64 / elapsed.as_secs_f64();
         let earlier_peak = self.period.peak_rate;
-        let Period { time, bytes, peak_rate } = &mut self.period;
-        (*time, *bytes, *peak_rate) = (*time + elapsed, *bytes + flow.bytes, peak_rate.max(rate));
+        self.period.time += elapsed;
+        self.period.bytes += flow.bytes;
+        self.period.peak_rate = earlier_peak.max(rate);
+        if flow.is_backlogged {
+            self.period.backlogged_time += elapsed;
+        }
         let may_grow = self.now >= self.not_before;
         let bytes_per_trip = rate * flow.round_trip.as_secs_f64();
         if self.extra == 0 && bytes_per_trip >= BUFFER_BYTES.end {
@@ -115,8 +151,11 @@ impl Growth {
                 let keeps_pace = rate >= MIN_EFFICIENCY * count as f64 * self.single_rate && !flow.is_queueing;
                 if may_grow && keeps_pace && count >= self.extra.max(2) && self.extra < MAX_CONNECTIONS - 1 {
                     self.set_extra(((self.extra + 1) * STEP).min(MAX_CONNECTIONS) - 1);
-                } else if self.period.time >= REVIEW_INTERVAL {
+                }
+                if self.period.time >= REVIEW_INTERVAL {
                     self.review();
+                } else if rate >= MIN_GAIN * self.single_rate {
+                    self.note_finding();
                 }
             }
         }
@@ -124,6 +163,9 @@ impl Growth {
 
     /// Continues with only `remaining` extra connections for a while, because one was refused, lost or throttled.
     pub fn retreat(&mut self, remaining: usize) {
+        if remaining < self.extra {
+            self.finding = Some(Finding { extra: remaining, single_rate: self.single_rate });
+        }
         self.set_extra(self.extra.min(remaining));
         if self.now >= self.not_before + MAX_BACKOFF {
             self.backoff.reset();
@@ -148,13 +190,22 @@ impl Growth {
     /// Keeps twice the connections that the peak needed, so that the rest stay below [`MIN_EFFICIENCY`].
     fn review(&mut self) {
         let gain = self.period.peak_rate / self.single_rate;
+        // Otherwise the caller has limited the rate, which says nothing about the link.
+        let is_saturated = self.period.backlogged_time >= self.period.time / 2;
         if gain >= MIN_GAIN {
             self.set_extra(self.extra.min((2.0 * gain).ceil() as usize));
-        } else if self.period.mean_rate() >= self.single_rate / 2.0 {
+            if is_saturated {
+                self.note_finding();
+            }
+        } else if is_saturated || self.period.mean_rate() >= self.single_rate / 2.0 {
             self.retreat(0);
         } else {
             self.stop();
         }
+    }
+
+    fn note_finding(&mut self) {
+        self.finding = Some(Finding { extra: self.extra, single_rate: self.single_rate });
     }
 
     fn set_extra(&mut self, extra: usize) {
@@ -230,11 +281,40 @@ mod tests {
         assert!(tries.iter().all(|extra| *extra <= 3) && (6..30).contains(&tries.len()), "{tries:?}");
     }
 
+    /// The finding of a first transfer at 50 ms.
+    fn finding(link_rate: f64) -> Finding {
+        let mut growth = Growth::new(0);
+        transfer(&mut growth, 20, 50, DEFAULT_BUFFER, link_rate);
+        transfer(&mut growth, 20, 50, DEFAULT_BUFFER, 0.0);
+        growth.take_finding().unwrap()
+    }
+
+    #[test]
+    fn a_known_link_needs_no_steps_and_idling_forgets_nothing() {
+        for (link_rate, extra) in [(1e9, 15), (8e6, 9)] {
+            let mut growth = Growth::new(0);
+            growth.resume(finding(link_rate));
+            assert_eq!(steps(transfer(&mut growth, 30, 50, DEFAULT_BUFFER, link_rate)), [extra]);
+        }
+    }
+
+    #[test]
+    fn a_link_that_has_changed_is_learnt_again() {
+        for (before, now, extra) in [(1e9, 8e6, 9), (1e9, 5e5, 0), (8e6, 1e9, 15)] {
+            let mut growth = Growth::new(0);
+            growth.resume(finding(before));
+            transfer(&mut growth, 9, 50, DEFAULT_BUFFER, now);
+            assert_eq!(growth.take_finding().map(|finding| finding.extra), Some(extra), "{before} to {now}");
+        }
+    }
+
     #[test]
     fn a_refused_connection_pauses_growth() {
         let mut growth = Growth::new(0);
         transfer(&mut growth, 5, 50, DEFAULT_BUFFER, 1e9);
         growth.retreat(5);
+        growth.resume(finding(1e9));
+        assert_eq!(growth.take_finding().map(|finding| finding.extra), Some(5));
         assert_eq!(steps(transfer(&mut growth, 3, 50, DEFAULT_BUFFER, 1e9)), [5]);
         assert_eq!(steps(transfer(&mut growth, 6, 50, DEFAULT_BUFFER, 1e9)), [5, 15]);
     }

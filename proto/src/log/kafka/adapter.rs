@@ -6,6 +6,7 @@ use super::producer::{Order, Producer};
 use super::query::{bounds, retry_query};
 use super::reader::{self, Spares};
 use super::settings::KafkaSettings;
+use super::sockets::Direction;
 use super::{acl, diagnosis, warm_up};
 use crate::log::{Appended, Consumer, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
 use bytes::Bytes;
@@ -19,6 +20,8 @@ use std::time::{Duration, Instant};
 /// Even a new client gets outdated leaders from a broker that has just woken.
 const TRIM_RETRY_TIME: Duration = Duration::from_secs(5);
 const TRIM_RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// A smaller transfer would end about when extra connections are ready.
+const MIN_PREPARED_BYTES: u64 = 4 << 20;
 
 /// The Kafka log of one kfs cluster. After a drop it sends queued appends for up to one more second, so callers must
 /// await those that matter.
@@ -91,7 +94,9 @@ impl KafkaLog {
         // A new client's first query needs two such connections, and should not time out on the way.
         let attempt_timeout = (3 * started.elapsed()).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
         cluster.attempt_timeout_ms.store(attempt_timeout.as_millis() as u64, Ordering::Relaxed);
-        Ok(KafkaLog { cluster: Arc::new(cluster), producers, spares, admin: Mutex::default() })
+        let log = KafkaLog { cluster: Arc::new(cluster), producers, spares, admin: Mutex::default() };
+        log.prepare_transfer(Topic::Chunks, log.cluster.settings.upload_bytes());
+        Ok(log)
     }
 
     /// Whether this is the embedded broker of `kfs dev` and tests, which drops old records and lacks `LogAppendTime`.
@@ -165,6 +170,17 @@ impl Log for KafkaLog {
 
     fn prepare_read(&self, topic: Topic) {
         self.spares.open(&self.cluster, topic);
+    }
+
+    fn prepare_transfer(&self, topic: Topic, bytes: u64) {
+        let direction = if topic == Topic::Bulk { Direction::Down } else { Direction::Up };
+        let is_known = || self.cluster.view.finding(direction).is_some_and(|known| known.extra > 0);
+        if bytes >= MIN_PREPARED_BYTES && is_known() {
+            self.cluster.link.expect_transfer(direction);
+            if direction == Direction::Up {
+                self.producer(topic).expect_transfer(topic);
+            }
+        }
     }
 
     fn expects_downloads(&self) -> bool {

@@ -16,6 +16,8 @@ pub(super) struct LinkState {
     pub slow_download_bytes: u64,
     upload_lanes: usize,
     download_lanes: usize,
+    /// For each [`Direction`], whether a large transfer has been announced and its pool has yet to see that.
+    is_expected: [bool; 2],
     /// New bulk consumers start with the size that the last one chose.
     pub bulk_fetch_size: Option<FetchSize>,
 }
@@ -36,6 +38,14 @@ impl Link {
             Direction::Up => self.state().upload_lanes = lanes,
             Direction::Down => self.state().download_lanes = lanes,
         }
+    }
+
+    pub fn expect_transfer(&self, direction: Direction) {
+        self.state().is_expected[direction as usize] = true;
+    }
+
+    pub fn take_expected(&self, direction: Direction) -> bool {
+        std::mem::take(&mut self.state().is_expected[direction as usize])
     }
 
     pub fn state(&self) -> MutexGuard<'_, LinkState> {

@@ -92,12 +92,21 @@ impl<T: Lane> Pool<T> {
         }
         self.checked_at = Instant::now();
         let before = self.lanes.len();
-        let is_busy = self.measure(first);
+        let is_expected = self.link.take_expected(self.direction);
+        let is_busy = self.measure(first) || is_expected;
+        if (is_expected || self.growth.has_large_transfer())
+            && let Some(known) = self.view.finding(self.direction)
+        {
+            self.growth.resume(known);
+        }
         // If the owner has lost its connection too, the broker is restarting behind a proxy.
         if self.opening.iter().any(|opening| opening.sockets.is_rejected()) && first.sockets.is_connected() {
             self.view.note_connection_limit();
         }
         self.remove_failed(first);
+        if let Some(finding) = self.growth.take_finding() {
+            self.view.note_finding(self.direction, finding);
+        }
         let demand = self.growth.extra();
         #[cfg(test)]
         let (demand, is_busy) = tests::fixed_lanes(&self.view).map_or((demand, is_busy), |lanes| (lanes, true));

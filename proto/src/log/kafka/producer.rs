@@ -223,6 +223,15 @@ impl Producer {
         }
     }
 
+    /// Opens the producer and has its thread look at the lanes now.
+    pub(super) fn expect_transfer(self: &Arc<Self>, topic: Topic) {
+        self.lanes.expect(topic);
+        match self.current() {
+            Some(running) => running.thread.unpark(),
+            None => self.warm_up(topic, None),
+        }
+    }
+
     /// Makes the polling thread handle the next delivery report immediately.
     pub(super) fn hurry(&self) {
         if let Some(running) = self.current()

@@ -18,6 +18,7 @@ const BASELINE: &str = "kfs.secret.baseline";
 pub(super) const BROKER_CACHE: &str = "kfs.broker.cache";
 pub(crate) const CONNECTION_LIMIT: &str = "kfs.max.connections";
 pub(crate) const METADATA_ONLY: &str = "kfs.metadata.only";
+pub(crate) const UPLOAD_BYTES: &str = "kfs.upload.bytes";
 
 /// Two names of one property. rdkafka applies properties in hash order, so only one of them may be set.
 const ALIASES: [[&str; 2]; 7] = [
@@ -65,6 +66,11 @@ impl KafkaSettings {
 
     pub(super) fn is_metadata_only(&self) -> bool {
         self.properties.contains_key(METADATA_ONLY)
+    }
+
+    /// How much a command will upload right after its login.
+    pub(super) fn upload_bytes(&self) -> u64 {
+        self.property(UPLOAD_BYTES).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     pub(super) fn is_secured(&self) -> bool {

@@ -7,6 +7,7 @@ mod tcp_info;
 use crate::log::connection::growth::Flow;
 use crate::log::connection::{TRANSFER_BYTES, Traffic};
 use rustix::net::{Shutdown, sockopt};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -24,7 +25,7 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 /// Longer than the pauses between the fetches of a consumer.
 const SURPLUS_AFTER_MS: u32 = 5000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Direction {
     Up,
     Down,
@@ -221,6 +222,13 @@ impl Sockets {
         let infos = state.open.values().map(|socket| &socket.info).filter(|info| info.has_reply());
         let flow = infos.map(|info| info.flow(direction)).max_by_key(|flow| (flow.is_backlogged, flow.bytes));
         Flow { bytes, ..flow.unwrap_or_default() }
+    }
+
+    /// The round trip to the most distant broker that has replied.
+    pub fn round_trip(&self) -> Option<Duration> {
+        let state = self.refreshed();
+        let ready = state.open.values().filter(|socket| socket.info.has_reply());
+        ready.map(|socket| socket.info.flow(Direction::Up).round_trip).max()
     }
 
     /// The largest receive window that a broker offers. 0 before Linux 5.4.

@@ -23,12 +23,13 @@ use super::client::{self, Callbacks};
 use super::diagnosis::{Fault, Partition};
 use super::native::{self, ClientKind};
 use super::settings::KafkaSettings;
-use super::sockets::address;
+use super::sockets::{Direction, address};
 use super::{incidents, properties};
 use crate::log::connection::SETUP_TIMEOUT;
+use crate::log::connection::growth::Finding;
 use crate::log::{LogError, Topic};
 use credentials::{Credentials, Rotation};
-use memory::Memory;
+use memory::{Memory, Route};
 use monitor::Monitor;
 use rdkafka::ClientConfig;
 use rdkafka::client::{Client, ClientContext};
@@ -131,6 +132,17 @@ impl View {
     /// Call this when a broker has rejected a lane.
     pub fn note_connection_limit(&self) {
         self.memory.note_limit(self.lanes.connected(), SystemTime::now());
+    }
+
+    /// What earlier transfers in this direction have found, if they used the present link.
+    pub fn finding(&self, direction: Direction) -> Option<Finding> {
+        self.memory.finding(Route { direction, round_trip: self.monitor.round_trip()? }, SystemTime::now())
+    }
+
+    pub fn note_finding(&self, direction: Direction, finding: Finding) {
+        if let Some(round_trip) = self.monitor.round_trip() {
+            self.memory.note_finding(Route { direction, round_trip }, finding, SystemTime::now());
+        }
     }
 
     /// The configured and the learnt addresses, the most promising first.

@@ -36,6 +36,11 @@ impl Lanes {
         clients.min_by_key(|client| client.producer.in_flight_count()).unwrap_or(&first).clone()
     }
 
+    /// Lets lanes open before the first record. If its partition has another leader, they connect again.
+    pub fn expect(&self, topic: Topic) {
+        self.state().target.get_or_insert((topic, 0));
+    }
+
     /// Runs on the polling threads of the producer and of its lanes.
     pub fn maintain(&self, owner: &Arc<Producer>) {
         let first = owner.current();

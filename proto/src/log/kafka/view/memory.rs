@@ -1,8 +1,11 @@
-//! Remembers a broker's limit on connections, for this process and for later ones with the same saved login.
+//! Remembers how many connections help and how many a broker allows, for this process and for later ones with the same
+//! saved login.
 //!
-//! The file is only a cache. Without it, a process meets the limit once more.
+//! The file is only a cache. Without it, a process measures the link and meets the limit once more.
 
 use super::{KafkaSettings, lock, properties, saved};
+use crate::log::connection::growth::Finding;
+use crate::log::kafka::sockets::Direction;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -16,15 +19,38 @@ const CONNECTIONS_FOR_OTHERS: usize = 6;
 const LIMIT_LIFETIME: Duration = Duration::from_secs(3600);
 /// Lanes that opened together are rejected together, and those that are given back take time to close.
 const LIMIT_SETTLE_TIME: Duration = Duration::from_secs(6);
+/// A link is measured again after this time, because the broker may have got larger buffers.
+const LINK_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Both directions in four places.
+const MAX_LINKS: usize = 8;
+/// Round trips that differ by more than this factor belong to different places.
+const ROUND_TRIP_TOLERANCE: f64 = 1.25;
 
 pub(super) struct Memory {
     file: Option<PathBuf>,
     facts: Mutex<Facts>,
 }
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+/// Identifies one direction of a link. A laptop that moves gets another round trip.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Route {
+    pub direction: Direction,
+    pub round_trip: Duration,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Facts {
     limit: Option<Limit>,
+    /// The most recently changed one is first.
+    links: Vec<KnownLink>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct KnownLink {
+    route: Route,
+    finding: Finding,
+    measured_at: SystemTime,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -42,13 +68,13 @@ impl Memory {
 
     /// How many lanes leave room for another client. `None` unless a broker has rejected one recently.
     pub fn max_lanes(&self, now: SystemTime) -> Option<usize> {
-        lock(&self.facts).limit.filter(|limit| limit.is_newer_than(LIMIT_LIFETIME, now)).map(|limit| limit.max_lanes)
+        lock(&self.facts).limit.filter(|limit| is_newer_than(limit.found_at, LIMIT_LIFETIME, now)).map(|limit| limit.max_lanes)
     }
 
     /// Records that a broker rejected a lane while the process had `connected` of them.
     pub fn note_limit(&self, connected: usize, now: SystemTime) {
         let mut facts = lock(&self.facts);
-        if facts.limit.is_some_and(|limit| limit.is_newer_than(LIMIT_SETTLE_TIME, now)) {
+        if facts.limit.is_some_and(|limit| is_newer_than(limit.found_at, LIMIT_SETTLE_TIME, now)) {
             return;
         }
         let max_lanes = connected.saturating_sub(CONNECTIONS_FOR_OTHERS);
@@ -61,24 +87,66 @@ impl Memory {
         self.save();
     }
 
+    pub fn finding(&self, route: Route, now: SystemTime) -> Option<Finding> {
+        let known = lock(&self.facts).links.iter().copied().find(|link| link.route.matches(route))?;
+        is_newer_than(known.measured_at, LINK_LIFETIME, now).then_some(known.finding)
+    }
+
+    pub fn note_finding(&self, route: Route, finding: Finding, now: SystemTime) {
+        let mut facts = lock(&self.facts);
+        let earlier = facts.links.extract_if(.., |link| link.route.matches(route)).last();
+        // A resumed transfer measures no single connection, and so must not extend the lifetime.
+        let resumed = earlier.filter(|earlier| earlier.finding.single_rate as u64 == finding.single_rate as u64);
+        let measured_at = resumed.map_or(now, |earlier| earlier.measured_at);
+        facts.links.insert(0, KnownLink { route, finding, measured_at });
+        facts.links.truncate(MAX_LINKS);
+        drop(facts);
+        if resumed.is_none_or(|earlier| earlier.finding.extra != finding.extra) {
+            self.save();
+        }
+    }
+
     fn save(&self) {
-        let facts = *lock(&self.facts);
+        let facts = lock(&self.facts).clone();
         if let Some(file) = &self.file {
             saved::write(file, &facts);
         }
     }
 }
 
-impl Limit {
-    /// False if the clock has been set back since.
-    fn is_newer_than(&self, age: Duration, now: SystemTime) -> bool {
-        now.duration_since(self.found_at).is_ok_and(|elapsed| elapsed < age)
+impl Route {
+    fn matches(self, other: Route) -> bool {
+        let ratio = self.round_trip.div_duration_f64(other.round_trip);
+        self.direction == other.direction && (1.0 / ROUND_TRIP_TOLERANCE..ROUND_TRIP_TOLERANCE).contains(&ratio)
     }
+}
+
+/// False if the clock has been set back since.
+fn is_newer_than(time: SystemTime, age: Duration, now: SystemTime) -> bool {
+    now.duration_since(time).is_ok_and(|elapsed| elapsed < age)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_finding_applies_to_its_direction_and_place_until_it_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = KafkaSettings::new("a:1", "t").with_broker_cache(&dir.path().join("brokers.json"));
+        let route = |direction, ms| Route { direction, round_trip: Duration::from_millis(ms) };
+        let finding = |extra| Finding { extra, single_rate: 2e6 };
+        let now = SystemTime::now();
+        let memory = Memory::load(&settings);
+        memory.note_finding(route(Direction::Up, 50), finding(15), now);
+        memory.note_finding(route(Direction::Up, 20), finding(3), now);
+        memory.note_finding(route(Direction::Up, 52), finding(9), now + LINK_LIFETIME / 2);
+        let later = Memory::load(&settings);
+        let found = [55, 21, 100, 0].map(|ms| later.finding(route(Direction::Up, ms), now));
+        assert_eq!(found, [Some(finding(9)), Some(finding(3)), None, None]);
+        assert_eq!(later.finding(route(Direction::Down, 50), now), None);
+        assert_eq!(later.finding(route(Direction::Up, 50), now + LINK_LIFETIME), None);
+    }
 
     #[test]
     fn a_limit_leaves_room_reaches_later_processes_and_expires() {

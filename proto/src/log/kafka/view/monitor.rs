@@ -94,6 +94,11 @@ impl Monitor {
         current.filter_map(|member| member.callbacks.sockets.latest_reply()).max().map(|(_, address)| address)
     }
 
+    /// The round trip to the most distant broker that a client uses.
+    pub(super) fn round_trip(&self) -> Option<Duration> {
+        self.members().iter().filter_map(|member| member.callbacks.sockets.round_trip()).max()
+    }
+
     /// Includes the probe, which is no member.
     pub(super) fn clients(&self) -> usize {
         self.members().len() + usize::from(self.needs_probe())
