@@ -155,7 +155,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
             return report_exit("kfs-mount", Err(format!("the source comes before the directory: {source} {dir}")), 1);
         }
         Some(dir) => Some((args.source, dir)),
-        None if let Some(old) = &old => Some((old.entry.source.clone(), args.source.into())),
+        None if old.is_some() => old.as_ref().map(|old| (old.entry.source.clone(), args.source.into())),
         None if Source::parse(&args.source).is_ok() => None,
         None => match saved_source(&options, &extra) {
             Ok(source) => source.map(|source| (source, args.source.into())),

@@ -151,13 +151,12 @@ impl CopySource {
     ) -> Result<StateCopyReply, ServerError> {
         let until = Instant::now() + PIN_TIMEOUT;
         let known = transfers.iter().position(|transfer| transfer.sender == sender);
+        // A retry gets the same reply, because the first one may still arrive and must match the pinned checkpoints.
+        if let (StateCopyPart::Begin, Some(known)) = (&piece, known) {
+            transfers[known].until = until;
+            return Ok(transfers[known].begin_reply.clone());
+        }
         match piece {
-            // A retry gets the same reply, because the first one may still arrive and must match the pinned
-            // checkpoints.
-            StateCopyPart::Begin if let Some(known) = known => {
-                transfers[known].until = until;
-                return Ok(transfers[known].begin_reply.clone());
-            }
             StateCopyPart::Begin if transfers.len() >= MAX_RECEIVERS => return Ok(StateCopyReply::NotYet),
             StateCopyPart::Begin => {
                 salvage::ensure_unmarked(&self.data)?;

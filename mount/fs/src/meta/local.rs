@@ -429,8 +429,8 @@ impl Meta {
     fn complete_change(&self, order: u64, reply: &Reply, touched: &Touched, extent_change: Option<&ExtentChange>) {
         let mut before = None;
         self.cache.complete_change(self.context.leases(), order, reply, touched, |update| match &reply.outcome {
-            Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(extent_change) = extent_change => {
-                before = update.content_changed(attr, |map| extent_change.apply(map));
+            Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if extent_change.is_some() => {
+                before = extent_change.and_then(|change| update.content_changed(attr, |map| change.apply(map)));
             }
             Outcome::Entry(attr) => {
                 update.attr(attr);

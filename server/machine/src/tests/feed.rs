@@ -16,7 +16,10 @@ fn start() -> (World, Client, Client) {
 
 fn response(effects: &[Effect]) -> Option<FeedResponse> {
     effects.iter().find_map(|effect| match effect {
-        Effect::Answer { payload, .. } if let Some(Response::Feed(feed)) = Response::decode(payload) => Some(feed),
+        Effect::Answer { payload, .. } => match Response::decode(payload)? {
+            Response::Feed(feed) => Some(feed),
+            _ => None,
+        },
         _ => None,
     })
 }

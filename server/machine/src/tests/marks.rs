@@ -133,16 +133,16 @@ proptest! {
         for (choice, action) in steps {
             let tree = user.tree(None).expect("live");
             let (op, payload) = choice.op(&tree.1, &tree.2);
-            match action {
-                0..=5 => seen.push((user.mark(When::Now), tree)),
-                6 => user.reopen(),
-                7 => drop(user.world.tick(1500)),
-                8 | 9 if let Some((mark, _)) = seen.last() => {
-                    user.manage(HistoryRequest::CreateSnapshot { name: mark.id.0.to_string(), mark: *mark });
-                    snapshots.push(*mark);
+            match (action, seen.last().map(|(mark, _)| *mark)) {
+                (0..=5, _) => seen.push((user.mark(When::Now), tree)),
+                (6, _) => user.reopen(),
+                (7, _) => drop(user.world.tick(1500)),
+                (8 | 9, Some(mark)) => {
+                    user.manage(HistoryRequest::CreateSnapshot { name: mark.id.0.to_string(), mark });
+                    snapshots.push(mark);
                 }
-                10 if let Some((mark, _)) = seen.last() => {
-                    user.manage(HistoryRequest::Purge { before: Some(*mark) });
+                (10, Some(mark)) => {
+                    user.manage(HistoryRequest::Purge { before: Some(mark) });
                     horizon = mark.at;
                 }
                 _ => {}
