@@ -140,7 +140,15 @@ pub fn attach_over(
     // Without the lock, mounting still works unless another process mounts on this directory at the same time.
     let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, earlier) = usable_mountpoint(dir, options.nonempty, old)?;
-    let swapped = earlier.as_ref().filter(|_| is_root()).and_then(|entry| replace(entry, source, options, labels).ok());
+    let swapped = earlier.as_ref().filter(|_| is_root()).and_then(|entry| {
+        let note = |error: &io::Error| {
+            tracing::info!(
+                "cannot mount beneath the earlier mount ({error}), which needs Linux 6.5 and a source of at most 255 \
+                 bytes; detaching it first"
+            )
+        };
+        replace(entry, source, options, labels).inspect_err(note).ok()
+    });
     let (fd, exposed) = match swapped {
         Some(fd) => (fd, None),
         None => {

@@ -142,9 +142,11 @@ impl Settings {
         let under = |names: &[&'a str]| Ok(names.iter().map(|name| (*name, value.to_owned())).collect());
         match key {
             "ssl.endpoint.identification.algorithm" if value.is_empty() => Ok(vec![(key, "none".to_owned())]),
-            "ssl.enabled.protocols" if !value.is_empty() && !value.contains("TLSv1.2") => {
-                Err("kfs cannot restrict TLS versions; set MinProtocol in openssl.cnf and remove the line".to_owned())
-            }
+            "ssl.enabled.protocols" if !value.is_empty() && !value.contains("TLSv1.2") => Err(
+                "kfs cannot restrict TLS versions; set MinProtocol in an openssl.cnf, name that file in the variable \
+                     OPENSSL_CONF, and remove the line"
+                    .to_owned(),
+            ),
             _ if value.is_empty() || starts_with_any(key, &IGNORED_KEYS) => Ok(Vec::new()),
             "ssl.truststore.location" => truststore(file, ["ssl.ca.location", "ssl.ca.pem"], |key| self.get(key)),
             "ssl.keystore.location" => match store_format(&locate(file, value), self.get("ssl.keystore.type")) {

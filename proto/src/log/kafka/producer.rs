@@ -473,7 +473,9 @@ impl Receipt {
             Some(code @ InvalidRecord) => {
                 self.refused(format!("{code}; check that the topic has cleanup.policy=delete"))
             }
-            Some(code @ (ClusterAuthorizationFailed | PolicyViolation)) => self.refused(code.to_string()),
+            Some(code @ ClusterAuthorizationFailed) => self.refused(code.to_string()),
+            // Event Hubs replies so when its throttling outlasts the request's timeout.
+            Some(code @ PolicyViolation) => self.not_appended(format!("{code}; the service may be throttling")),
             Some(PurgeQueue | PurgeInflight) => match cluster.fault(&[(self.topic, self.partition)]) {
                 Some(fault) => self.not_appended(fault.to_string()),
                 None => {

@@ -269,6 +269,15 @@ fn a_storage_error_is_retried() {
     assert_eq!(log.bounds(Topic::Requests, 0).expect("it has passed"), (0, 0));
 }
 
+#[test]
+fn an_append_that_violates_a_policy_may_be_repeated() {
+    let (broker, log) = mocked();
+    broker.request_errors(RDKafkaApiKey::Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_POLICY_VIOLATION]);
+    let append = || block_on(log.append(Topic::Requests, 0, "record".into()));
+    assert!(matches!(append(), Err(LogError::NotAppended { .. })));
+    assert_eq!(append().unwrap(), 0);
+}
+
 /// A proxy that presents different mock brokers at one address.
 pub(super) struct Proxy {
     pub port: u16,

@@ -68,7 +68,10 @@ impl Memory {
 
     /// How many lanes leave room for another client. `None` unless a broker has rejected one recently.
     pub fn max_lanes(&self, now: SystemTime) -> Option<usize> {
-        lock(&self.facts).limit.filter(|limit| is_newer_than(limit.found_at, LIMIT_LIFETIME, now)).map(|limit| limit.max_lanes)
+        lock(&self.facts)
+            .limit
+            .filter(|limit| is_newer_than(limit.found_at, LIMIT_LIFETIME, now))
+            .map(|limit| limit.max_lanes)
     }
 
     /// Records that a broker rejected a lane while the process had `connected` of them.
