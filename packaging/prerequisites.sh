@@ -28,7 +28,7 @@ need_packages() {
 
 need_build_tools() {
     if ! command -v cargo >/dev/null; then
-        echo "cargo was not found. Install Rust 1.95 or newer from https://rustup.rs and try again." >&2
+        echo "cargo was not found. Install Rust 1.94 or newer from https://rustup.rs and try again." >&2
         exit 1
     fi
     need_packages gcc g++ libc6-dev make perl pkg-config libssl-dev zlib1g-dev fuse3
@@ -72,8 +72,14 @@ use_bundled_libraries() {
 }
 
 # Sets `portable_toolchain` to a directory with conda-forge's GCC and glibc 2.28, and installs those if necessary.
+# With the argument aarch64, it is the cross compiler, together with a Rust that has its library for ARM.
 need_portable_toolchain() {
+    local packages=(sysroot_linux-64=2.28 gxx_impl_linux-64=14)
     portable_toolchain=$PWD/target/portable/toolchain
+    if [ "${1:-}" = aarch64 ]; then
+        packages=(sysroot_linux-aarch64=2.28 gxx_impl_linux-aarch64=14 {rust,rust-std-aarch64-unknown-linux-gnu}=1.94)
+        portable_toolchain+=-aarch64
+    fi
     [ ! -e "$portable_toolchain/complete" ] || return 0
     if ! command -v micromamba >/dev/null; then
         echo "micromamba was not found. It fetches the compiler for glibc 2.28. Install it, or use packaging/install." >&2
@@ -81,10 +87,18 @@ need_portable_toolchain() {
     fi
     echo "Installing GCC and glibc 2.28 in $portable_toolchain" >&2
     rm -rf "$portable_toolchain"
-    micromamba create -qy -p "$portable_toolchain" -c conda-forge sysroot_linux-64=2.28 gxx_impl_linux-64=14 </dev/null
+    micromamba create -qy -p "$portable_toolchain" -c conda-forge "${packages[@]}" </dev/null
     # This GCC would add its own directory to each program's run path.
     sed -i 's/%{!static:-rpath [^}]*}//' "$portable_toolchain"/lib/gcc/*/*/specs
     touch "$portable_toolchain/complete"
+}
+
+# Sets `emulator` to a command that runs ARM programs with glibc 2.28.
+need_arm_emulator() {
+    need_packages qemu-user
+    need_portable_toolchain aarch64
+    local libgcc=("$portable_toolchain"/lib/gcc/aarch64-*/*/libgcc_s.so.1)
+    emulator=(qemu-aarch64 -L "$portable_toolchain/aarch64-conda-linux-gnu/sysroot" -E "LD_LIBRARY_PATH=${libgcc[0]%/*}")
 }
 
 # For the `kerberos` and `oidc` features.

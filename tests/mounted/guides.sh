@@ -169,7 +169,9 @@ test_leaver_guide() {
 }
 
 test_archive_guide() {
+    cp "$(command -v useradd)" /run
     mount -t tmpfs -o mode=755 tmpfs /sbin
+    cp /run/useradd /sbin
     mkdir -p archive/{bin,sbin,share} /mnt/{system,alice,open,group}
     touch archive/{sbin/mount.kfs,share/notes}
     cp /bin/true archive/bin/kfs
@@ -185,4 +187,35 @@ test_archive_guide() {
     done
     sh archive/install --prefix /mnt/system
     [[ $(readlink /sbin/mount.kfs) = /mnt/system/bin/kfs ]]
+    check_archive_services
+}
+
+check_archive_services() {
+    # The machine's own units and directories stay untouched.
+    for dir in /usr/local/lib /var/backups {/usr,}/lib/systemd/system; do
+        [ ! -d $dir ] || mount -t tmpfs -o mode=755 tmpfs $dir
+    done
+    rm -rf /etc/kfs-server
+    mkdir -p archive/systemd/{system,user} archive/share/kfs-server
+    cp "$TOP"/packaging/kfs-server/*.{service,timer} archive/systemd/system
+    cp "$TOP"/packaging/kfs-sync@.service archive/systemd/user
+    cp "$TOP"/packaging/kfs-server/config.toml archive/share/kfs-server
+    local units=/usr/local/lib/systemd
+    for prefix in /mnt/open/kfs /run/user/0/kfs '/mnt/a b'; do
+        if sh archive/install --services --prefix "$prefix" 2>said; then exit 1; fi
+        grep -E 'did not add the services|cannot run a program in' said
+        [[ ! -e $units ]]
+    done
+    sh archive/install --services --prefix /mnt/system
+    [[ $(grep -rh ^ExecStart= $units | cut -d' ' -f1 | sort -u | xargs) = "$(echo ExecStart=/mnt/system/bin/kfs{,-server})" ]]
+    [[ $(stat -c %U:%a /var/{lib,backups}/kfs-server | uniq) = kfs-server:700 ]]
+    [[ $(stat -c %G:%a /etc/kfs-server/config.toml) = kfs-server:640 ]]
+
+    # An upgrade renews the units, and keeps the settings. So does a removal, which takes the units along.
+    echo '# mine' >/etc/kfs-server/config.toml
+    echo '# newer' >>archive/systemd/system/kfs-backup.timer
+    sh archive/install --prefix /mnt/system
+    grep newer $units/system/kfs-backup.timer
+    sh archive/install --prefix /mnt/system --remove
+    [[ -z $(find $units -type f) && -d /var/lib/kfs-server && $(</etc/kfs-server/config.toml) = '# mine' ]]
 }

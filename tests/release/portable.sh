@@ -86,6 +86,50 @@ test_wheel() {
     umount files
 }
 
+# Runs the ARM programs under emulation, with the largest and the smallest page size.
+test_arm() {
+    export PATH=$scratch/venv/bin:/usr/bin HOME=$PWD KFS_CONFIG=$PWD/config.toml
+    (cd "$scratch/dist/aarch64" && sha256sum --check SHA256SUMS)
+    mkdir x86 arm files
+    tar -xf "$scratch"/dist/*.tar.gz -C x86 --strip-components 1
+    tar -xf "$scratch"/dist/aarch64/*-linux-aarch64.tar.gz -C arm --strip-components 1
+    python -m zipfile -e "$scratch"/dist/aarch64/*-py3-none-manylinux_2_28_aarch64.whl wheel
+    for program in kfs kfs-server; do cmp arm/bin/$program wheel/*.data/scripts/$program; done
+    arm() { qemu-aarch64 -L "$scratch/arm-root" -p "${page_bytes:-65536}" "arm/bin/$1" "${@:2}"; }
+
+    install -m 600 /dev/stdin config.toml <<END
+brokers = "kafka:9094"
+prefix = "arm"
+server.data = "$PWD/data"
+[kafka]
+"security.protocol" = "SASL_SSL"
+"ssl.ca.location" = "$scratch/broker.crt"
+"sasl.mechanism" = "SCRAM-SHA-512"
+"sasl.username" = "kfs"
+"sasl.password" = "$password"
+END
+    x86/bin/kfs-server init --data data --layout small
+    x86/bin/kfs-server run &
+    local server=$!
+    x86/bin/kfs-server user add alice --password-file - --timeout 90s <<<"$password"
+    arm kfs login --user alice --password-file - <<<"$password"
+    arm kfs put - /from-arm <"$scratch/content"
+    x86/bin/kfs cp /from-arm /from-x86
+    x86/bin/kfs cat /from-arm | cmp - "$scratch/content"
+    page_bytes=4096 arm kfs cat /from-x86 | cmp - "$scratch/content"
+
+    kill $server
+    wait $server
+    arm kfs-server check
+    arm kfs-server run &
+    x86/bin/kfs cat --timeout 90s /from-x86 | cmp - "$scratch/content"
+    arm kfs-mount -f files &
+    timeout 60 sh -c 'until mountpoint -q files; do sleep 1; done'
+    cp files/from-x86 files/mounted
+    x86/bin/kfs cat /mounted | cmp - "$scratch/content"
+    umount files
+}
+
 # Rootless Podman changes neither the host's cgroups nor its storage. Its user namespace plays the guide's host.
 test_image() {
     cp "$scratch"/dist/*.oci.tar "$scratch/compose.yaml" .
@@ -174,6 +218,15 @@ fetch_prerequisites() {
     cp -rL target/dist target/compose/bin/docker-compose packaging/{check-portable,compose.yaml} \
         mount/docs/install.md server/docs/containers.md "$scratch"
     head -c 3M /dev/urandom >"$scratch/content"
+}
+
+fetch_arm_prerequisites() {
+    [ -f target/dist/aarch64/SHA256SUMS ] || die "target/dist has no build for ARM. Run packaging/build-portable."
+    need_arm_emulator
+    mkdir -p "$scratch/arm-root/lib64"
+    cp -a "$portable_toolchain"/aarch64-conda-linux-gnu/sysroot/lib64/. "$scratch/arm-root/lib64"
+    cp -L "$portable_toolchain"/lib/gcc/aarch64-*/*/libgcc_s.so.1 "$scratch/arm-root/lib64"
+    ln -s lib64 "$scratch/arm-root/lib"
 }
 
 isolate() {
