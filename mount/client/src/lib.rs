@@ -43,7 +43,7 @@ mod types;
 
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
 pub use auth::{KnownKeys, ShareKey, Subject, changed_key, state_dir, try_login};
-pub use context::{RequestTimes, without_numbers};
+pub use context::{RequestTimes, lock, without_numbers};
 pub use core::RoundTrips;
 pub use journal::Links;
 pub use journal::{Conflict, ReplayLock, set_aside, unheld as unheld_journals};
@@ -51,7 +51,7 @@ pub use leases::{
     Grant, Invalidation, KEEP_MS, KernelEntries, KernelInvalidator, LEASE_MS, LeaseGeneration, Leases, RecallCount,
     RenewedGrant, StaleEntries,
 };
-pub use ops::{BufferedWrite, conflicts, keyring, speed};
+pub use ops::{BufferedWrite, conflicts, content, keyring, speed};
 pub use reservations::QuotaHold;
 pub use session::{FirstResponse, Submitted};
 pub use session::{OpenInode, WriteAccess};

@@ -3,6 +3,7 @@
 mod abandon;
 mod bandwidth;
 pub mod conflicts;
+pub mod content;
 mod devices;
 mod extension;
 mod feed;

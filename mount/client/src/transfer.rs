@@ -12,5 +12,5 @@ pub use download::partial::{Partial, download_blocks};
 pub use download::{Download, Downloader};
 pub use queue::Reader;
 pub use subscription::{Demand, Subscription};
-pub use throttle::Bandwidth;
+pub use throttle::{Bandwidth, Throttle};
 pub use upload::{UPLOADS_MOST, Uploader};

@@ -8,7 +8,6 @@ mod error;
 mod feed;
 pub mod git_marker;
 mod glob;
-mod page_reader;
 mod path;
 mod pipeline;
 pub mod place;
@@ -24,7 +23,6 @@ pub use entry::{Child, Entry, MAX_LINKS};
 pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
-pub(crate) use page_reader::PageReader;
 pub use path::{
     MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
     moved_name, names, path_of,

@@ -20,9 +20,6 @@ use proto::{Ino, inline};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// The most content sent inline in a request when the broker retains little of each partition.
-const INLINE_VOLATILE_BYTES: usize = 64 << 10;
-
 /// The connection and settings of one volume.
 pub struct Context {
     client: Client,
@@ -100,8 +97,7 @@ impl Context {
     }
 
     pub fn inline_bytes(&self) -> usize {
-        let max_bytes = if self.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
-        self.config.inline_bytes.min(max_bytes)
+        self.config.inline_bytes.min(kfs_client::content::inline_bytes(&self.client))
     }
 
     /// Sends a metadata read and waits for its reply.

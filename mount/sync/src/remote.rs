@@ -312,7 +312,7 @@ impl Namespace {
         let progress = &ProgressBar::hidden();
         let download =
             Download { tree: &self.tree, path: path.as_path().as_os_str(), ino: remote.ino(), allowance, progress };
-        let attr = download.compare(&file, &self.client, |_| ()).await?;
+        let attr = download.compare(&file, |_| ()).await?;
         disk.ensure_idle(path, local)?;
         Ok(attr.is_some_and(|attr| Node::remote(&attr).stamp == remote.stamp))
     }

@@ -2,12 +2,13 @@
 
 use crate::Client;
 use crate::auth::ContentKeys;
+use crate::content::inline_piece;
 use crate::journal::{self, Journal};
 use crate::types::JournalConfig;
 use bytes::Bytes;
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
-use proto::message::{FileKind, Op, Piece, Source, Upload, WriteAt};
+use proto::message::{FileKind, Op, Upload, WriteAt};
 
 const REASON: &str = "access was revoked";
 
@@ -66,8 +67,7 @@ impl Client {
     fn save_write(&self, journal: &Journal, write: &BufferedWrite, skipped: u64, part: &[u8]) -> Option<()> {
         let content = self.keys().seal_content(part).ok()?;
         let (at, offset) = write.offset.map_or((WriteAt::End, 0), |offset| (WriteAt::Offsets, offset + skipped));
-        let source = Source::Inline { payload_from: 0, payload_len: content.sealed.len() as u32 };
-        let pieces = vec![Piece { offset, len: part.len() as u32, source, chunk_from: 0, key: content.key }];
+        let pieces = vec![inline_piece(&content, offset, part.len() as u32, 0)];
         let op = Op::Upload(Upload::Write { ino: write.ino, at, pieces, reserved: false });
         for (ino, dir, name) in self.names().links(&op).iter() {
             journal.names().note(dir, name.as_bytes(), ino, FileKind::File);

@@ -20,7 +20,7 @@ use proto::message::{self, Delayed, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, open, seal};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
@@ -46,6 +46,8 @@ const MAX_READS: usize = 4096;
 const SMALL_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Downloader {
+    /// Most clients never read a part of a chunk, and so do not allocate this.
+    pub encodings: LazyLock<Mutex<partial::Encodings>>,
     context: Arc<ClientContext>,
     bandwidth: Arc<Bandwidth>,
     downloads: Mutex<Downloads>,
@@ -107,6 +109,7 @@ impl Download {
 impl Downloader {
     pub fn new(context: Arc<ClientContext>, bandwidth: Arc<Bandwidth>) -> Downloader {
         Downloader {
+            encodings: LazyLock::new(|| Mutex::new(partial::Encodings::new())),
             context,
             bandwidth,
             downloads: Mutex::default(),

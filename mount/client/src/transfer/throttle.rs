@@ -1,7 +1,7 @@
-//! Limits the rate of file content: a token bucket for each direction, which a home and its shares have in common.
+//! Limits the rate of file content with a token bucket.
 //!
-//! A write waits before it enters the buffer, and a download before it is requested. So nothing that the server, a
-//! lease or a retransmission timer waits for is ever delayed.
+//! In a mount, a write waits before it enters the buffer, and a download before it is requested. So nothing that the
+//! server, a lease or a retransmission timer waits for is ever delayed.
 
 use crate::context::lock;
 use std::sync::Mutex;
@@ -14,6 +14,7 @@ const MAX_CREDIT: Duration = Duration::from_millis(250);
 /// How often per second writers take turns, and a wait notices a refund or a new rate.
 const TICKS_PER_SECOND: u32 = 20;
 
+/// The limits that a home and its shares have in common.
 #[derive(Default)]
 pub struct Bandwidth {
     pub up: Throttle,
@@ -34,6 +35,18 @@ pub struct Throttle {
 pub type ThrottleTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
 
 impl Throttle {
+    /// A limit whose time starts now. 0 is unlimited.
+    pub fn new(bytes_per_second: u64) -> Throttle {
+        let booked_until = Mutex::new(Some(Instant::now()));
+        Throttle { bytes_per_second: bytes_per_second.into(), booked_until, ..Throttle::default() }
+    }
+
+    /// Charges `bytes` without waiting for a turn. Returns when they are paid for, or `None` without a limit.
+    pub fn book(&self, bytes: usize) -> Option<Instant> {
+        self.charge(bytes);
+        self.rate().and(*lock(&self.booked_until))
+    }
+
     pub fn set_rate(&self, bytes_per_second: u64) {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }

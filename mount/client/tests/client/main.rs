@@ -1,6 +1,7 @@
 //! The client against an in-process server, over the in-memory log and the embedded broker: logins, changes, metadata
 //! reads, transfers, leases and recovery from failures.
 
+mod content;
 mod keys;
 
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
 use crate::remote::place::{device_number, may_link_to_share, unfollowed_warning};
+use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, Visited, child, walk};
 use crate::report::{Reporter, Work};
-use futures_util::TryStreamExt;
 use proto::Name;
 use proto::message::{Attr, FileKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -128,14 +128,17 @@ async fn content_hash(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<[blake3:
     while let Some(from) = next {
         let page = tree.extents(path, attr.ino, from).await?;
         next = page.next;
-        let mut contents = std::pin::pin!(tree.contents(page));
-        while let Some((offset, content)) = contents.try_next().await.map_err(RemoteError::call(path))? {
+        let hash = |offset: u64, content: &[u8]| {
             if offset != end {
                 holes.update(&end.to_le_bytes()).update(&offset.to_le_bytes());
             }
-            bytes.update(&content);
+            bytes.update(content);
             end = offset + content.len() as u64;
-        }
+            Ok::<_, SessionError>(())
+        };
+        // Many files are compared at once, so each reads little ahead.
+        let read = tree.session.reader(2..=2).read_page((&page.extents, &page.payload), |all| all, hash);
+        read.await.map_err(RemoteError::call(path))?;
     }
     Ok([bytes.finalize(), holes.finalize()])
 }

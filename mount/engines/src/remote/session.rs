@@ -13,6 +13,7 @@ pub(crate) use sharing::ShareOutput;
 
 use super::relay::Relay;
 use bytes::Bytes;
+use kfs_client::content::{ExtentReader, decrypt};
 use kfs_client::{CallError, Client, ExtensionError, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
@@ -22,9 +23,8 @@ use proto::message::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// Smaller content is decrypted faster than another thread wakes.
-const SMALL_BYTES: usize = 64 << 10;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 #[derive(Clone)]
 pub enum Session {
@@ -112,6 +112,16 @@ impl Session {
             Output::Reply(outcome, payload) => Ok((*outcome, payload)),
             _ => Err(SessionError::wrong_reply()),
         }
+    }
+
+    /// The client, if it is in this process.
+    pub(crate) fn client(&self) -> Option<&Client> {
+        if let Session::Direct(client) = self { Some(client) } else { None }
+    }
+
+    pub(crate) fn reader(&self, window: RangeInclusive<usize>) -> ExtentReader<SessionError> {
+        let session = self.clone();
+        ExtentReader::new(Arc::new(move |extent, payload| Box::pin(session.clone().read(extent, payload))), window)
     }
 
     /// The content of an extent that came with this payload.
@@ -263,7 +273,7 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
             };
             Ok(Output::Reply(Box::new(reply.outcome), reply.payload))
         }
-        Call::Read(extent, inline) => read(client.clone(), extent, inline).await.map(Output::Plain),
+        Call::Read(extent, inline) => read(client, extent, inline).await.map(Output::Plain),
         Call::DecryptLink(target) => {
             let plain =
                 client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?;
@@ -284,18 +294,15 @@ fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     }
 }
 
-async fn read(client: Client, extent: StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
-    let failed = |error: CallError| SessionError::caused(Cause::of_call(&error), error);
+async fn read(client: &Client, extent: StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
+    part(&read_chunk(client, &extent, inline).await?, extent.chunk_from, extent.len)
+        .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
+}
+
+async fn read_chunk(client: &Client, extent: &StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
     let sealed = match inline {
         Some(sealed) => sealed,
-        None => client.download(&extent.chunk, Some(0), &client.patience()).await.map_err(failed)?,
+        None => client.download(&extent.chunk, Some(0), &client.patience()).await?,
     };
-    let is_small = sealed.len().max(extent.len as usize) <= SMALL_BYTES;
-    let decrypt = move || {
-        let plain =
-            client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed).map_err(SessionError::unreadable)?;
-        part(&plain, extent.chunk_from, extent.len)
-            .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
-    };
-    if is_small { decrypt() } else { proto::task::offload(decrypt).await.map_err(SessionError::failed)? }
+    decrypt(client, extent.key.clone(), extent.chunk.hash, extent.len, sealed).await.map_err(SessionError::unreadable)
 }

@@ -6,19 +6,15 @@
 use super::inventory::{Inventory, Node};
 use super::space;
 use crate::remote::place::source_tag;
-use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, ShareCall, SmallFile};
-use crate::remote::{PageReader, Tree, pipeline};
+use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, SmallFile};
+use crate::remote::{Tree, pipeline};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
-use proto::message::{
-    AclKind, Attr, AttrChange, CopyPass, Extension, FileKind, Mark, NewInode, Op, Outcome, Relocate, StoredExtent,
-    Upload, XattrHow,
-};
+use proto::message::{Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Outcome, Relocate, Upload};
 use proto::{Ino, Time};
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::path::Path;
@@ -141,17 +137,8 @@ impl<'a> Mirror<'a> {
         let mut next = (kind == FileKind::File && allocated > 0).then_some(0);
         while let Some(from) = next {
             let page = self.from.extents(node.path.as_os_str(), ino, from).await?;
-            let reader = RefCell::new(PageReader::new(&self.from.session, &page));
-            let transfer = async |extent: &StoredExtent| {
-                let _budget = self.budget.acquire_many(extent.len).await?;
-                let read = reader.borrow_mut().read(extent);
-                let plain = read.await?;
-                self.to.session.sharing(ShareCall::Write { ino: copy.ino, offset: extent.offset, plain }).await?;
-                bar.inc(extent.len.into());
-                Ok(())
-            };
-            pipeline(page.extents.iter().map(&transfer)).await?;
             next = page.next;
+            self.from.copy_page(page, (&self.to.session, copy.ino), Some(&self.budget), bar).await?;
         }
         if !node.is_dir() {
             self.finish(&node.attr, &copy).await?;
@@ -160,30 +147,11 @@ impl<'a> Mirror<'a> {
     }
 
     async fn finish(&self, source: &Attr, copy: &Attr) -> Result<()> {
-        let (ino, path) = (copy.ino, OsStr::new("(attributes)"));
-        for name in self.to.xattrs(path, copy).await?.into_keys() {
-            self.change(Upload::RemoveXattr { ino, name }).await?;
+        let source = &Attr { atime: stamped_atime(source), ..source.clone() };
+        for change in self.from.attribute_changes(OsStr::new("(attributes)"), source, (self.to, copy), true).await? {
+            self.change(change).await?;
         }
-        for (name, value) in self.from.xattrs(path, source).await? {
-            let value =
-                self.to.session.encrypt(ValuePurpose::Xattr, self.from.session.decrypt_xattr(value).await?).await?;
-            self.change(Upload::SetXattr { ino, name, value, how: XattrHow::Set }).await?;
-        }
-        for which in [AclKind::Access, AclKind::Default] {
-            let [acl, inherited] = [source, copy].map(|attr| attr.rights.as_ref()?.acl(which).cloned());
-            if acl != inherited {
-                self.change(Upload::SetAcl { ino, which, acl, clear_setgid: false }).await?;
-            }
-        }
-        let change = AttrChange {
-            mode: Some(source.mode),
-            uid: Some(source.uid),
-            gid: Some(source.gid),
-            size: (source.kind == FileKind::File).then_some(source.size),
-            atime: Some(stamped_atime(source)),
-            mtime: Some(source.mtime),
-        };
-        self.change(Upload::Setattr { ino, change }).await.map(drop)
+        Ok(())
     }
 
     async fn change(&self, upload: Upload) -> Result<Attr> {

@@ -1,31 +1,23 @@
 //! Divides the memory and the bandwidth of one direction among files. A small file never waits for a large one.
 
 use super::is_large;
+use kfs_client::content::Throttle;
 pub use kfs_sys::rate::Rate;
 use proto::chunk::CHUNK_BYTES;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Instant;
 
 const SMALL_BYTES_IN_FLIGHT: usize = 8 << 20;
 /// The most large files in flight. They share the chunks of a window, and each needs at least one.
 const LARGE_FILES_IN_FLIGHT: usize = 16;
-/// Unused time that a transfer may make up for, so that round trips do not lower the rate.
-const MAX_CREDIT: Duration = Duration::from_millis(250);
 
 /// The memory and bandwidth limits that all uploads, or all downloads, share.
 pub struct Flow {
-    rate: Rate,
     small_bytes: Semaphore,
     large_files: Semaphore,
-    booked: Mutex<Booked>,
-}
-
-/// The times until which the bandwidth limit is used up.
-struct Booked {
-    by_small_files: Instant,
-    by_all: Instant,
+    /// Counts the plain bytes of all files. Large files wait for it.
+    all: Throttle,
+    /// Counts only small files, which wait for it.
+    small: Throttle,
 }
 
 /// One file's share of a [`Flow`].
@@ -36,12 +28,12 @@ pub struct Allowance<'a> {
 }
 
 impl Flow {
-    pub fn new(rate: Rate) -> Flow {
+    pub fn new(Rate(rate): Rate) -> Flow {
         Flow {
-            rate,
             small_bytes: Semaphore::new(SMALL_BYTES_IN_FLIGHT),
             large_files: Semaphore::new(LARGE_FILES_IN_FLIGHT),
-            booked: Mutex::new(Booked { by_small_files: Instant::now(), by_all: Instant::now() }),
+            all: Throttle::new(rate),
+            small: Throttle::new(rate),
         }
     }
 
@@ -62,8 +54,8 @@ impl Flow {
 impl Allowance<'_> {
     /// The chunks that this file may have in flight, if the connection has room for `total`.
     pub(super) fn window(&self, total: usize) -> usize {
-        let Rate(rate) = self.flow.rate;
-        self.share(if rate == 0 { total } else { (total as u64).min(2 + rate / (4 * CHUNK_BYTES as u64)) as usize })
+        let limit = self.flow.all.rate().map_or(u64::MAX, |rate| 2 + rate / (4 * CHUNK_BYTES as u64));
+        self.share(limit.min(total as u64) as usize)
     }
 
     /// This file's part of `total` chunks of memory.
@@ -77,16 +69,8 @@ impl Allowance<'_> {
 
     /// Charges `bytes` to the bandwidth limit at once. The returned future waits until they may be transferred.
     pub(super) fn pace(&self, bytes: usize) -> impl Future<Output = ()> + use<> {
-        let due = (self.flow.rate.0 > 0).then(|| {
-            let cost = Duration::from_secs_f64(bytes as f64 / self.flow.rate.0 as f64);
-            let book = |until: &mut Instant| {
-                *until += until.elapsed().saturating_sub(MAX_CREDIT) + cost;
-                *until
-            };
-            let mut booked = self.flow.booked.lock().unwrap_or_else(PoisonError::into_inner);
-            let after_all = book(&mut booked.by_all);
-            if self.is_large { after_all } else { book(&mut booked.by_small_files) }
-        });
+        let after_all = self.flow.all.book(bytes);
+        let due = if self.is_large { after_all } else { self.flow.small.book(bytes) };
         async move {
             if let Some(due) = due {
                 tokio::time::sleep_until(due).await;
@@ -98,13 +82,15 @@ impl Allowance<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
+    use tokio::time::Instant;
 
     #[tokio::test(start_paused = true)]
     async fn small_files_go_first_within_the_rate() {
         let flow = Flow::new(Rate(1000));
         tokio::time::sleep(Duration::from_secs(60)).await;
         let (large, small) = (flow.admit(u64::MAX).await, flow.admit(2000).await);
-        let start = Instant::now() - MAX_CREDIT;
+        let start = Instant::now() - Duration::from_millis(250);
         let (first, second, third) = (large.pace(10_000), small.pace(2000), large.pace(10_000));
         for (wait, seconds) in [(second, 2), (first, 10), (third, 22)] {
             wait.await;

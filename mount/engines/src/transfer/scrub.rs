@@ -87,23 +87,19 @@ struct Coverage {
 
 /// Empty if the file is gone.
 async fn coverage(tree: Tree, ino: Ino) -> Result<BTreeMap<ChunkName, Coverage>, RemoteError> {
-    let (mut next, mut chunks) = (Some(0), BTreeMap::<ChunkName, Coverage>::new());
-    while let Some(from) = next {
-        let page = match tree.extents(OsStr::new("(file)"), ino, from).await {
-            Err(RemoteError::NotFound { .. } | RemoteError::Expired { .. }) => return Ok(BTreeMap::new()),
-            page => page?,
-        };
-        for StoredExtent { chunk, chunk_from, len, .. } in page.extents {
-            let seen = chunks.entry(chunk).or_insert(Coverage { prefix: 0, end: 0 });
-            let end = chunk_from as usize + len as usize;
-            seen.end = seen.end.max(end);
-            if chunk_from as usize <= seen.prefix {
-                seen.prefix = seen.prefix.max(end);
-            }
+    let mut chunks = BTreeMap::<ChunkName, Coverage>::new();
+    let note = |&StoredExtent { chunk, chunk_from, len, .. }: &StoredExtent| {
+        let seen = chunks.entry(chunk).or_insert(Coverage { prefix: 0, end: 0 });
+        let end = chunk_from as usize + len as usize;
+        seen.end = seen.end.max(end);
+        if chunk_from as usize <= seen.prefix {
+            seen.prefix = seen.prefix.max(end);
         }
-        next = page.next;
+    };
+    match tree.each_extent(OsStr::new("(file)"), ino, 0..u64::MAX, note).await {
+        Err(RemoteError::NotFound { .. } | RemoteError::Expired { .. }) => Ok(BTreeMap::new()),
+        listed => listed.map(|()| chunks),
     }
-    Ok(chunks)
 }
 
 /// The files that may have been sent as deltas. `root` is the path of the namespace.

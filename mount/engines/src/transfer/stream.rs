@@ -7,7 +7,7 @@ use crate::remote::{Entry, MAX_LINKS, Tree};
 use anyhow::{Result, ensure};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
-use proto::message::FileKind;
+use proto::message::{FileKind, StoredExtent};
 use proto::print::PrintError;
 use rustix::io::Errno;
 use std::ffi::OsStr;
@@ -126,12 +126,8 @@ pub async fn write_range(file: &Entry, range: Range<u64>, bwlimit: Rate, mut out
     };
     let (flow, progress) = (Flow::new(bwlimit), &ProgressBar::hidden());
     let download = Download { tree, path, ino: attr.ino, allowance: &flow.admit(attr.size).await, progress };
-    let read = download.read_range(
-        range.clone(),
-        |_| Ok(false),
-        |extent, content| Ok(fill(extent.offset, content)?),
-        |_| Ok(()),
-    );
+    let data = |extent: &StoredExtent, content: &[u8]| Ok(fill(extent.offset, content)?);
+    let read = download.read(range.clone(), |_| Ok(false), data, |_| Ok(()));
     let attr = read.await.map_err(|error| with_path(path, error))?;
     fill(attr.size, &[])?;
     output.flush().map_err(PrintError::from)?;

@@ -10,16 +10,14 @@ use crate::context::Extent;
 use crate::error::FsError;
 use crate::metrics::CacheReads;
 use bytes::Bytes;
-use kfs_client::{CallError, Reader, WaitLimit};
+use kfs_client::content::decrypt;
+use kfs_client::{CallError, Reader, WaitLimit, lock};
 use proto::bytes_lru::BytesLru;
-use proto::chunk::{ChunkName, WrappedKey};
+use proto::chunk::ChunkName;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
-
-/// Up to this size, decrypting costs less than handing the work to another thread.
-const OFFLOAD_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// Memory per cached block, excluding its content.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
@@ -51,29 +49,29 @@ impl Blocks {
     }
 
     pub fn get(&self, name: &ChunkName) -> Option<Bytes> {
-        self.lock().ready.get(name).cloned()
+        lock(&self.inner).ready.get(name).cloned()
     }
 
     pub fn contains(&self, name: &ChunkName) -> bool {
-        self.lock().ready.contains(name)
+        lock(&self.inner).ready.contains(name)
     }
 
     /// `None` if the chunk is neither in memory nor loading.
     pub fn state(&self, name: &ChunkName) -> Option<BlockState> {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let is_loading = inner.loading.contains_key(name).then_some(BlockState::Loading);
         inner.ready.contains(name).then_some(BlockState::Ready).or(is_loading)
     }
 
     pub fn insert(&self, name: ChunkName, plain: Bytes) {
         let bytes = plain.len() + ENTRY_OVERHEAD_BYTES;
-        self.lock().ready.insert(name, plain, bytes);
+        lock(&self.inner).ready.insert(name, plain, bytes);
     }
 
     /// Evicts the extent's block if the extent reaches the block's end. A block of scattered writes holds ranges from
     /// all over the file in offset order, so a sequential reader needs it until then.
     pub fn evict_if_consumed(&self, extent: &Extent) {
-        let ready = &mut self.lock().ready;
+        let ready = &mut lock(&self.inner).ready;
         if ready
             .peek(&extent.chunk)
             .is_some_and(|block| block.len() <= extent.chunk_from as usize + extent.len as usize)
@@ -89,21 +87,16 @@ impl Blocks {
 
     /// The capacity in bytes.
     pub fn limit(&self) -> usize {
-        self.lock().ready.limit()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        // Poisoning is harmless: a panic cannot leave a block under the wrong name.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner).ready.limit()
     }
 
     fn loading(&self, name: &ChunkName) -> Arc<OnceCell<Bytes>> {
-        self.lock().loading.entry(*name).or_default().clone()
+        lock(&self.inner).loading.entry(*name).or_default().clone()
     }
 
     /// Caches the loaded block, if any. The `loading` entry is removed on success, or by the last waiter.
     fn finish_load(&self, name: &ChunkName, cell: Arc<OnceCell<Bytes>>) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if let Some(bytes) = cell.get() {
             inner.ready.insert(*name, bytes.clone(), bytes.len() + ENTRY_OVERHEAD_BYTES);
         }
@@ -182,23 +175,12 @@ impl Chunks {
         }
         let guard = LoadGuard { blocks, name: extent.chunk, cell: Some(blocks.loading(&extent.chunk)) };
         let cell = guard.cell.as_ref().expect("taken only when dropped");
-        let load =
-            cell.get_or_try_init(|| async { self.decrypt_block(&extent.chunk, &extent.key, download.await?).await });
+        let load = cell.get_or_try_init(|| async {
+            let plain =
+                decrypt(self.context.client(), extent.key.clone(), extent.chunk.hash, extent.len, download.await?);
+            plain.await.map_err(|reason| FsError::Sealed { what: "content", reason })
+        });
         let progress = || self.context.client().download_progress();
         Ok(timeout.wait_for_content(load, progress).await??.clone())
-    }
-
-    /// Decrypts a chunk, on a worker thread unless it is small.
-    async fn decrypt_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
-        let fail = |reason: String| FsError::Sealed { what: "content", reason };
-        let decrypted = match sealed.len() <= OFFLOAD_THRESHOLD_BYTES {
-            true => self.context.keys().open_content(key, &name.hash, &sealed),
-            false => {
-                let (context, key, hash) = (self.context.clone(), key.clone(), name.hash);
-                let decrypt = move || context.keys().open_content(&key, &hash, &sealed);
-                proto::task::offload(decrypt).await.map_err(|e| fail(e.to_string()))?
-            }
-        };
-        decrypted.map_err(|e| fail(e.to_string()))
     }
 }

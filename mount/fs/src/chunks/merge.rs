@@ -9,12 +9,13 @@
 
 use super::Chunks;
 use crate::context::MergeFrom;
-use kfs_client::{Submitted, part};
+use kfs_client::content::inline_piece;
+use kfs_client::{Submitted, lock, part};
 use proto::Ino;
 use proto::chunk::ChunkName;
-use proto::message::{Op, Piece, Source, StoredExtent, Upload};
+use proto::message::{Op, StoredExtent, Upload};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -42,13 +43,9 @@ struct MergeQueue {
 }
 
 impl Merges {
-    fn queue(&self) -> MutexGuard<'_, MergeQueue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the next run. After `None`, the merge task must exit.
     fn next(&self) -> Option<((Ino, u64), Run)> {
-        let mut queue = self.queue();
+        let mut queue = lock(&self.0);
         queue.is_task_running = !queue.runs.is_empty();
         queue.runs.pop_first()
     }
@@ -77,7 +74,7 @@ impl Chunks {
             return;
         }
         let runs = runs(extents, self.context.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
-        let mut queue = self.merges.queue();
+        let mut queue = lock(&self.merges.0);
         for run in runs.filter(|run| run.len() >= in_a_row).take(MAX_RUNS - queue.runs.len()) {
             let parts = run.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len));
             queue.runs.insert((ino, run[0].offset), parts.collect());
@@ -92,8 +89,7 @@ impl Chunks {
         let parts = run.iter().map(|(chunk, from, len)| part(&self.blocks.get(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
         let sealed = self.context.keys().seal_content(&plain).ok()?;
-        let source = Source::Inline { payload_from: 0, payload_len: sealed.sealed.len() as u32 };
-        let piece = Box::new(Piece { offset, len: plain.len() as u32, source, chunk_from: 0, key: sealed.key });
+        let piece = Box::new(inline_piece(&sealed, offset, plain.len() as u32, 0));
         let merge = Upload::Merge { ino, piece, of: Upload::digest(run.into_iter()) };
         Some(self.context.client().submit(Op::Upload(merge), sealed.sealed))
     }

@@ -8,7 +8,8 @@ use super::dirty::Segment;
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
 use bytes::{Bytes, BytesMut};
-use kfs_client::SessionPosition;
+use kfs_client::content::inline_piece;
+use kfs_client::{SealedContent, SessionPosition};
 use proto::SessionId;
 use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, WrappedKey};
 use proto::message::{Piece, Source, Upload, WriteAt};
@@ -74,21 +75,13 @@ pub enum Stage {
     Uploading,
     Chunk(ChunkName, WrappedKey),
     /// The encrypted data of each part, to be sent inside the request.
-    Inline(Vec<Sealed>),
+    Inline(Vec<SealedContent>),
     /// Encryption or upload has failed. The error is in the file's `failures`.
     Failed,
     /// A request in flight references the batch. `span` is the content lease's span when the request was sent.
     Sent {
         span: Option<LeaseSpan>,
     },
-}
-
-/// Content sealed for a request's payload.
-#[derive(Clone, Debug)]
-pub struct Sealed {
-    pub sealed: Bytes,
-    pub hash: [u8; 32],
-    pub key: WrappedKey,
 }
 
 /// The ranges that will form one write batch.
@@ -205,11 +198,8 @@ pub fn write_request<'a>(batches: impl Iterator<Item = &'a WriteBatch>) -> (Writ
             })),
             Stage::Inline(sealed) => {
                 for (part, sealed) in batch.parts.iter().zip(sealed) {
-                    let source =
-                        Source::Inline { payload_from: payload.len() as u32, payload_len: sealed.sealed.len() as u32 };
+                    pieces.push(inline_piece(sealed, part.offset, part.len, payload.len() as u32));
                     payload.extend_from_slice(&sealed.sealed);
-                    let key = sealed.key.clone();
-                    pieces.push(Piece { offset: part.offset, len: part.len, source, chunk_from: 0, key });
                 }
             }
             Stage::Uploading | Stage::Failed | Stage::Sent { .. } => {}

@@ -5,14 +5,14 @@
 //! and one task per file requests it in batch order.
 
 use super::Writer;
-use super::batch::{self, Sealed, Stage};
+use super::batch::{self, Stage};
 use super::file::{File, State};
 use crate::context::lost;
 use crate::error::FsError;
-use kfs_client::{KeyError, UPLOADS_MOST, WaitLimit};
+use kfs_client::content::{encrypt, start};
+use kfs_client::{UPLOADS_MOST, WaitLimit};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Waker};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The most batches of one file that are encrypted at once.
@@ -51,9 +51,8 @@ impl Writer {
     pub(super) fn seal_inline(&self, ino: proto::Ino, state: &mut State, draft: &batch::BatchDraft) -> Stage {
         let seal = |part: &batch::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
-            let sealed = self.context.keys().seal_content(plain)?;
-            self.context.keep_for_offline(sealed.hash, &sealed.sealed);
-            Ok::<_, KeyError>(Sealed { sealed: sealed.sealed, hash: sealed.hash, key: sealed.key })
+            let sealed = self.context.keys().seal_content(plain);
+            sealed.inspect(|sealed| self.context.keep_for_offline(sealed.hash, &sealed.sealed))
         };
         match draft.parts.iter().map(seal).collect() {
             Ok(sealed) => Stage::Inline(sealed),
@@ -88,23 +87,13 @@ impl Writer {
                     next
                 };
                 let Some((seq, plain)) = next else { break };
-                let context = self.context.clone();
-                let sealed = proto::task::offload(move || {
-                    context
-                        .keys()
-                        .seal_content(&plain)
-                        .inspect(|sealed| context.keep_for_offline(sealed.hash, &sealed.sealed))
-                });
-                sealing.push_back((seq, sealed, slot));
+                sealing.push_back((seq, encrypt(self.context.client(), plain), slot));
             }
             let Some((seq, sealed, slot)) = sealing.pop_front() else { continue };
-            let sealed = match sealed.await {
-                Ok(Ok(sealed)) => Ok(sealed),
-                Ok(Err(error)) => Err(error.to_string()),
-                Err(panic) => Err(panic.to_string()),
-            };
+            let sealed = sealed.await.inspect(|sealed| self.context.keep_for_offline(sealed.hash, &sealed.sealed));
             let (writer, file) = (self.clone(), file.clone());
-            let mut upload = Box::pin(async move {
+            // Uploads queue for window space in batch order.
+            drop(start(async move {
                 let stage = match sealed {
                     Ok(sealed) => match writer.context.client().upload_chunk(&sealed, &WaitLimit::for_ever()).await {
                         Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
@@ -114,11 +103,7 @@ impl Writer {
                 };
                 writer.uploads.release(slot, writer.context.client().uploads_at_once());
                 writer.uploaded(&file, seq, stage);
-            });
-            // Poll once before spawning, so that uploads queue for window space in batch order.
-            if upload.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                proto::task::spawn_on(self.context.runtime(), upload);
-            }
+            }));
         }
     }
 

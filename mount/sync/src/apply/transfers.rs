@@ -19,7 +19,7 @@ use indicatif::ProgressBar;
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::ResumeKey;
 use kfs_engines::transfer::delta::Index;
-use kfs_engines::transfer::download::list_ids;
+use kfs_engines::transfer::extents::extent_id;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::partial::{hand_over, remove_idle};
 use proto::Ino;
@@ -123,7 +123,7 @@ impl Transfers {
 /// The sorted ids of the extents that start below `size`.
 pub async fn extent_ids(tree: &Tree, path: &RelPath, ino: Ino, size: u64) -> Result<Vec<Hash>> {
     let mut ids = Vec::new();
-    list_ids(tree, path.as_path().as_os_str(), ino, size, |id| ids.push(id)).await?;
+    tree.each_extent(path.as_path().as_os_str(), ino, 0..size, |extent| ids.push(extent_id(extent))).await?;
     ids.sort_unstable();
     Ok(ids)
 }

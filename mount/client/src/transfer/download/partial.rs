@@ -3,12 +3,15 @@
 //! Each request is sent once. After a failure the caller downloads the whole chunk, which retries and reports errors.
 
 use crate::context::lock;
-use crate::transfer::{Downloader, Subscription};
+use crate::transfer::{Downloader, Reader, Subscription};
 use crate::types::{CallError, WaitLimit};
 use bytes::Bytes;
-use proto::chunk::{BlockSet, ChunkName, Excerpt};
+use lru::LruCache;
+use proto::chunk::{BlockSet, ChunkName, Encoding, Excerpt};
 use proto::message::PartialDownload;
 use std::collections::HashMap;
+use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -18,6 +21,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long partial downloads, which bypass the window, pause if the link is congested or the server sends whole
 /// chunks.
 const PAUSE: Duration = Duration::from_secs(10);
+/// How many chunks' encodings are cached. Those of 8 GiB of content take 6 MiB.
+const KNOWN_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+const RECENT_READERS: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// An authenticated reply to a partial download.
 pub enum Partial {
@@ -39,6 +45,29 @@ pub(super) struct PartialDownloads {
 impl PartialDownloads {
     pub fn take_waiter(&mut self, number: u64) -> Option<oneshot::Sender<Payload>> {
         self.waiters.remove(&number)
+    }
+}
+
+/// How chunks store their content, which decides the blocks that a range needs.
+pub struct Encodings {
+    pub of_chunks: LruCache<ChunkName, Encoding>,
+    /// The encoding that each reader has learned last. Read-ahead shares `None`.
+    pub of_readers: LruCache<Option<Reader>, Encoding>,
+}
+
+impl Encodings {
+    pub(super) fn new() -> Encodings {
+        Encodings { of_chunks: LruCache::new(KNOWN_CHUNKS), of_readers: LruCache::new(RECENT_READERS) }
+    }
+
+    /// The blocks to request from a chunk of unknown encoding. The chunks of a file tend to compress alike, and a right
+    /// guess saves a round trip.
+    pub fn guess_blocks(&mut self, reader: Option<Reader>, range: &Range<usize>) -> Option<BlockSet> {
+        let compressed = match self.of_readers.get(&reader) {
+            Some(frames @ Encoding::Frames(_)) => frames.blocks(range).map(BlockSet::widened),
+            _ => None,
+        };
+        Some(compressed.or_else(|| Encoding::Raw.blocks(range))?.union(BlockSet::FIRST))
     }
 }
 

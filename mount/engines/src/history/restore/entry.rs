@@ -8,24 +8,20 @@
 
 use super::links::Links;
 use super::{Leftovers, Mode};
-use crate::history::compare::{SMALL_BYTES, children, same_access, same_content};
+use crate::history::compare::{SMALL_BYTES, children, same_content};
 use crate::history::is_internal;
 use crate::remote::place::is_link_target;
-use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, child, wrong};
-use futures_util::TryStreamExt;
+use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    AclKind, Attr, AttrChange, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Refusal, RenameHow,
-    Upload, View, WriteAt, XattrHow,
+    Attr, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Refusal, RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-
-/// The most concurrent chunk uploads for one file.
-const UPLOADS_IN_FLIGHT: usize = 2;
 
 pub struct Entry {
     pub path: OsString,
@@ -99,7 +95,7 @@ impl Restorer<'_> {
 
     pub async fn finish_directory(&self, entry: &Entry, ino: Ino) -> Result<(), RemoteError> {
         let current = self.live.entry(&entry.path, Op::View(View::Getattr { ino })).await?;
-        self.copy_attributes(entry, &current).await
+        self.copy_attributes(entry, &current, false).await
     }
 
     /// Restores a further name of a hard-linked file. `copy` is the restored inode, unless its entry was skipped.
@@ -125,7 +121,7 @@ impl Restorer<'_> {
         if let Some(current) = &entry.current
             && same_content(&entry.path, (&self.past(entry.mark), &entry.old), (self.live, current)).await?
         {
-            self.copy_attributes(entry, current).await?;
+            self.copy_attributes(entry, current, false).await?;
             return Ok(current.ino);
         }
         if entry.current.is_none()
@@ -141,25 +137,16 @@ impl Restorer<'_> {
             }
             let downloaded = if self.original.is_some() { u64::MAX } else { SMALL_BYTES };
             let _reservation = self.live.reserve(entry.old.allocated.min(downloaded)).await;
-            let mut copy = self.create(entry, dir, name).await?;
+            let copy = self.create(entry, dir, name).await?;
+            let past = self.past(entry.mark);
             let mut next = (entry.old.allocated > 0).then_some(0);
             while let Some(from) = next {
-                let page = self.past(entry.mark).extents(&entry.path, entry.old.ino, from).await?;
+                let page = past.extents(&entry.path, entry.old.ino, from).await?;
                 next = page.next;
-                if let Some(original) = &self.original {
-                    let ino = copy.ino;
-                    let write = |(offset, plain)| self.live.session.sharing(ShareCall::Write { ino, offset, plain });
-                    let writes = original.contents(page).map_ok(write).try_buffer_unordered(UPLOADS_IN_FLIGHT);
-                    writes.map_ok(drop).try_collect::<()>().await.map_err(RemoteError::call(&entry.path))?;
-                    copy = self.live.entry(&entry.path, Op::View(View::Getattr { ino })).await?;
-                    continue;
-                }
-                let pieces = page.into_references();
-                copy = self
-                    .change(entry, Upload::Write { ino: copy.ino, at: WriteAt::Offsets, pieces, reserved: false })
-                    .await?;
+                let copied = past.copy_page(page, (&self.live.session, copy.ino), None, &ProgressBar::hidden()).await;
+                copied.map_err(RemoteError::call(&entry.path))?;
             }
-            self.copy_attributes(entry, &copy).await?;
+            self.copy_attributes(entry, &copy, entry.old.allocated > 0).await?;
             Ok(copy)
         };
         self.replace(entry, build).await
@@ -221,10 +208,10 @@ impl Restorer<'_> {
         let Attr { ino, kind, .. } = entry.old;
         let target = match kind {
             FileKind::Symlink => {
-                match self.past(entry.mark).call(&entry.path, Op::View(View::Readlink { ino })).await? {
-                    Outcome::Link(target) => Some(self.for_live(entry, ValuePurpose::SymlinkTarget, target).await?),
-                    _ => return Err(wrong(&entry.path)),
-                }
+                // The share has another key than a source from before sharing.
+                let target = self.past(entry.mark).readlink(ino).await?;
+                let encrypted = self.live.session.encrypt(ValuePurpose::SymlinkTarget, target).await;
+                Some(encrypted.map_err(RemoteError::call(&entry.path))?)
             }
             _ => None,
         };
@@ -239,59 +226,20 @@ impl Restorer<'_> {
         }
     }
 
-    /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
-    async fn copy_attributes(&self, entry: &Entry, to: &Attr) -> Result<(), RemoteError> {
+    /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times. `is_outdated` says that writes have
+    /// changed `to`.
+    async fn copy_attributes(&self, entry: &Entry, to: &Attr, is_outdated: bool) -> Result<(), RemoteError> {
         // Do not widen access to the share's top directory: it enforces the restrictions of the folder's former
         // parents.
         let opens_share = self.original.is_some()
             && to.ino == self.live.root
             && (entry.old.mode & !to.mode & 0o077 != 0 || entry.old.uid != to.uid);
         let Attr { mode, uid, gid, rights, .. } = if opens_share { to } else { &entry.old }.clone();
-        let (old, ino) = (&Attr { mode, uid, gid, rights, ..entry.old.clone() }, to.ino);
-        let (wanted, present) =
-            (self.past(entry.mark).xattrs(&entry.path, old).await?, self.live.xattrs(&entry.path, to).await?);
-        for name in present.keys().filter(|name| !wanted.contains_key(*name)) {
-            self.change(entry, Upload::RemoveXattr { ino, name: name.clone() }).await?;
-        }
-        for (name, value) in wanted.into_iter().filter(|(name, value)| present.get(name) != Some(value)) {
-            let value = self.for_live(entry, ValuePurpose::Xattr, value).await?;
-            self.change(entry, Upload::SetXattr { ino, name, value, how: XattrHow::Set }).await?;
-        }
-        for which in [AclKind::Access, AclKind::Default] {
-            let acl = |attr: &Attr| attr.rights.as_ref().and_then(|rights| rights.acl(which).cloned());
-            if acl(old) != acl(to) {
-                self.change(entry, Upload::SetAcl { ino, which, acl: acl(old), clear_setgid: false }).await?;
-            }
-        }
-        if !same_access(old, to) || (old.size, old.mtime) != (to.size, to.mtime) {
-            let change = AttrChange {
-                mode: Some(old.mode),
-                uid: Some(old.uid),
-                gid: Some(old.gid),
-                size: (old.size != to.size).then_some(old.size),
-                atime: Some(old.atime),
-                mtime: Some(old.mtime),
-            };
-            self.change(entry, Upload::Setattr { ino, change }).await?;
+        let old = &Attr { mode, uid, gid, rights, ..entry.old.clone() };
+        for change in self.past(entry.mark).attribute_changes(&entry.path, old, (self.live, to), is_outdated).await? {
+            self.change(entry, change).await?;
         }
         Ok(())
-    }
-
-    /// Encrypts a symlink target or xattr from before sharing with the share's key. Other values are returned
-    /// unchanged.
-    async fn for_live(
-        &self,
-        entry: &Entry,
-        purpose: ValuePurpose,
-        value: SealedValue,
-    ) -> Result<SealedValue, RemoteError> {
-        let Some(original) = &self.original else { return Ok(value) };
-        let plain = match purpose {
-            ValuePurpose::SymlinkTarget => original.session.decrypt_link(value).await,
-            _ => original.session.decrypt_xattr(value).await,
-        };
-        let plain = plain.map_err(RemoteError::call(&entry.path))?;
-        self.live.session.encrypt(purpose, plain).await.map_err(RemoteError::call(&entry.path))
     }
 
     async fn change(&self, entry: &Entry, upload: Upload) -> Result<Attr, RemoteError> {

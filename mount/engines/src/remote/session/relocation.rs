@@ -125,7 +125,7 @@ async fn read(client: &Client, mark: Mark, ino: Ino) -> Result<Option<Bytes>, Se
     let mut plain = Vec::new();
     for extent in extents {
         let inline = extent.inline.and_then(|(from, len)| part(&reply.payload, from, len));
-        plain.extend_from_slice(&super::read(client.clone(), extent, inline).await?);
+        plain.extend_from_slice(&super::read(client, extent, inline).await?);
     }
     Ok((plain.len() as u64 == attr.size).then(|| plain.into()))
 }

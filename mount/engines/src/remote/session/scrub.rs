@@ -1,8 +1,8 @@
 //! Replaces a partly referenced chunk with chunks that hold only the referenced bytes.
 
 use super::SessionError;
-use super::sharing::new_piece;
 use bytes::Bytes;
+use kfs_client::content::{SealedPiece, new_piece};
 use kfs_client::{Client, part};
 use proto::Ino;
 use proto::message::{Op, SessionOp, Source, StoredExtent, Upload};
@@ -21,19 +21,15 @@ pub(super) async fn execute(
     extents: Vec<StoredExtent>,
     inline: Option<Bytes>,
 ) -> Result<bool, SessionError> {
-    let Some(StoredExtent { chunk, key, .. }) = extents.first() else { return Ok(false) };
-    let sealed = match inline {
-        Some(sealed) => sealed,
-        None => client.download(chunk, Some(0), &client.patience()).await?,
-    };
-    let plain = client.keys().open_content(key, &chunk.hash, &sealed).map_err(SessionError::unreadable)?;
+    let Some(first) = extents.first() else { return Ok(false) };
+    let plain = super::read_chunk(client, first, inline).await?;
     if referenced_prefix(&extents) >= plain.len() {
         return Ok(false);
     }
     for &StoredExtent { offset, len, chunk_from, .. } in &extents {
         let kept = part(&plain, chunk_from, len).ok_or_else(SessionError::wrong_reply)?;
-        let (piece, payload) = new_piece(client, offset, kept).await?;
-        let (source, of) = (piece.source.clone(), Upload::digest([(*chunk, chunk_from, len)].into_iter()));
+        let SealedPiece { piece, payload, .. } = new_piece(client, offset, kept).await?;
+        let (source, of) = (piece.source.clone(), Upload::digest([(first.chunk, chunk_from, len)].into_iter()));
         let merge = Op::Upload(Upload::Merge { ino, piece: Box::new(piece), of });
         let mut result = client.call(merge, payload, &client.patience()).await.map(drop);
         if let Source::Chunk(name) = source {

@@ -2,11 +2,10 @@
 
 use super::{Call, Cause, Output, Session, SessionError};
 use bytes::Bytes;
+use kfs_client::content::{SealedPiece, new_piece};
 use kfs_client::{AccountError, Client, ExtensionError};
-use proto::chunk::{INLINE_BYTES, SealedValue, ValuePurpose};
-use proto::message::{
-    AccountRefusal, Op, Piece, Refusal, Role, ShareInfo, Source, StoredExtent, Upload, UserKey, UserName, WriteAt,
-};
+use proto::chunk::{SealedValue, ValuePurpose};
+use proto::message::{AccountRefusal, Op, Refusal, Role, ShareInfo, StoredExtent, Upload, UserKey, UserName, WriteAt};
 use proto::{Ino, Name, NamespaceId};
 use serde::{Deserialize, Serialize};
 
@@ -177,29 +176,9 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
             .await
             .map(|is_rewritten| ShareOutput::Scrubbed { is_rewritten })?,
         ShareCall::Write { ino, offset, plain } => {
-            write(client, ino, offset, plain).await.map(|()| ShareOutput::Done)?
+            let SealedPiece { piece, payload, .. } = new_piece(client, offset, plain).await?;
+            let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
+            client.call(Op::Upload(write), payload, &client.patience()).await.map(|_| ShareOutput::Done)?
         }
     }))
-}
-
-async fn write(client: &Client, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
-    let (piece, payload) = new_piece(client, offset, plain).await?;
-    let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
-    Ok(client.call(Op::Upload(write), payload, &client.patience()).await.map(drop)?)
-}
-
-/// Encrypts content, and uploads it or returns it as the request's payload.
-pub(super) async fn new_piece(client: &Client, offset: u64, plain: Bytes) -> Result<(Piece, Bytes), SessionError> {
-    let (len, encrypting) = (plain.len() as u32, client.clone());
-    let content = proto::task::offload(move || encrypting.keys().seal_content(&plain)).await;
-    let content = content.map_err(SessionError::failed)?.map_err(SessionError::failed)?;
-    // The embedded broker keeps only a few megabytes of requests.
-    let inline_bytes = if client.volatile() { INLINE_BYTES / 8 } else { INLINE_BYTES };
-    let (source, payload) = match content.sealed.len() {
-        bytes if bytes <= inline_bytes => {
-            (Source::Inline { payload_from: 0, payload_len: bytes as u32 }, content.sealed)
-        }
-        _ => (Source::Chunk(client.upload_chunk(&content, &client.patience()).await?), Bytes::new()),
-    };
-    Ok((Piece { offset, len, source, chunk_from: 0, key: content.key }, payload))
 }

@@ -1,17 +1,22 @@
-//! Reads the content of files in the remote tree.
+//! Reads and copies the content and the attributes of files in the remote tree.
 
 use super::{ExtentPage, Tree};
-use crate::remote::PageReader;
-use crate::remote::session::SessionError;
-use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream};
-use proto::message::{Attr, StoredExtent};
+use crate::remote::session::{Session, SessionError, ShareCall};
+use crate::remote::{RemoteError, files_in_flight};
+use futures_util::future::OptionFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use proto::Ino;
+use proto::chunk::ValuePurpose;
+use proto::message::{AclKind, Attr, AttrChange, FileKind, Op, StoredExtent, Upload, WriteAt, XattrHow};
 use std::ffi::OsStr;
-use tokio::sync::SemaphorePermit;
+use std::ops::Range;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 const DOWNLOADS_IN_FLIGHT: usize = 16;
-const DOWNLOADS_PER_FILE: usize = 2;
-/// The most that one reader has in flight: a page of a listing, or [`DOWNLOADS_PER_FILE`] chunks.
+/// The most extents that a copy to another namespace downloads and uploads at once, unless it has a budget.
+const COPIES_PER_FILE: usize = 6;
+/// The most that one reader has in flight: a page of a listing, or two chunks.
 pub(super) const READER_BYTES: u64 = 1 << 20;
 
 impl Tree {
@@ -30,38 +35,104 @@ impl Tree {
         let mut next = Some(0);
         while let Some(from) = next {
             let page = self.extents(path, attr.ino, from).await?;
-            self.read_page(&page, &mut sink).await?;
+            next = page.next;
+            let reader = self.session.reader(DOWNLOADS_IN_FLIGHT..=DOWNLOADS_IN_FLIGHT);
+            reader.read_page((&page.extents, &page.payload), |all| all, &mut sink).await?;
+        }
+        Ok(())
+    }
+
+    /// Visits the extents that overlap `range`, in order.
+    pub async fn each_extent(
+        &self,
+        path: &OsStr,
+        ino: Ino,
+        range: Range<u64>,
+        mut visit: impl FnMut(&StoredExtent),
+    ) -> Result<(), RemoteError> {
+        let mut next = Some(range.start);
+        while let Some(from) = next.filter(|from| *from < range.end) {
+            let page = self.extents(path, ino, from).await?;
+            page.extents.iter().filter(|extent| extent.offset < range.end).for_each(&mut visit);
             next = page.next;
         }
         Ok(())
     }
 
-    /// [`Tree::read_file`] for the extents of one page.
-    pub async fn read_page(
+    /// Writes a page's content to the file `ino` of the session `to`. `budget` bounds the bytes in flight of all copies
+    /// that share it.
+    ///
+    /// Within a namespace, the copy references the source's chunks. Another namespace has another key, so the content
+    /// passes through this client.
+    pub(crate) async fn copy_page(
         &self,
-        page: &ExtentPage,
-        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let mut reader = PageReader::new(&self.session, page);
-        // Tasks keep downloading while `sink` blocks.
-        let download = |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, reader.read(&extent));
-            tokio::spawn(async move { (offset, read.await) })
-        };
-        let mut downloads = stream::iter(page.extents.iter().cloned()).map(download).buffered(DOWNLOADS_IN_FLIGHT);
-        while let Some((offset, content)) = downloads.next().await.transpose()? {
-            sink(offset, &content?)?;
+        page: ExtentPage,
+        (to, ino): (&Session, Ino),
+        budget: Option<&Semaphore>,
+        progress: &ProgressBar,
+    ) -> Result<(), SessionError> {
+        if page.attr.ino.namespace() == ino.namespace() && !page.extents.is_empty() {
+            progress.inc(page.extents.iter().map(|extent| u64::from(extent.len)).sum());
+            let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: page.into_references(), reserved: false };
+            return to.request(Op::Upload(write), None).await.map(drop);
         }
-        Ok(())
+        let window = budget.map_or(COPIES_PER_FILE, |_| files_in_flight());
+        let mut reader = self.session.reader(window..=window);
+        reader.turn_page(&page.extents, page.payload);
+        let copy = |extent: StoredExtent| {
+            let read = reader.read(&extent);
+            async move {
+                let _permit = OptionFuture::from(budget.map(|budget| budget.acquire_many(extent.len))).await;
+                to.sharing(ShareCall::Write { ino, offset: extent.offset, plain: read.await? }).await?;
+                progress.inc(extent.len.into());
+                Ok(())
+            }
+        };
+        stream::iter(page.extents).map(copy).buffer_unordered(window).try_collect().await
     }
 
-    /// The offset and content of each extent, in order. Reads little ahead, for callers that read many files at once.
-    pub fn contents(&self, page: ExtentPage) -> impl Stream<Item = Result<(u64, Bytes), SessionError>> {
-        let mut reader = PageReader::new(&self.session, &page);
-        let download = move |extent: StoredExtent| {
-            let (offset, read) = (extent.offset, reader.read(&extent));
-            async move { read.await.map(|content| (offset, content)) }
-        };
-        stream::iter(page.extents).map(download).buffered(DOWNLOADS_PER_FILE)
+    /// The changes that give `copy`, in the tree `to`, the extended attributes, ACLs, owner, mode, size and times of
+    /// `source`. `is_outdated` sets the last four even if `copy` shows them already.
+    pub(crate) async fn attribute_changes(
+        &self,
+        path: &OsStr,
+        source: &Attr,
+        (to, copy): (&Tree, &Attr),
+        is_outdated: bool,
+    ) -> Result<Vec<Upload>, RemoteError> {
+        let ino = copy.ino;
+        let wanted = self.xattrs(path, source).await?;
+        let present = to.xattrs(path, copy).await?;
+        let is_foreign = source.ino.namespace() != ino.namespace();
+        let surplus = present.keys().filter(|name| !wanted.contains_key(*name));
+        let mut changes = Vec::from_iter(surplus.map(|name| Upload::RemoveXattr { ino, name: name.clone() }));
+        for (name, mut value) in wanted.into_iter().filter(|(name, value)| present.get(name) != Some(value)) {
+            if is_foreign {
+                let plain = self.session.decrypt_xattr(value).await.map_err(RemoteError::call(path))?;
+                value = to.session.encrypt(ValuePurpose::Xattr, plain).await.map_err(RemoteError::call(path))?;
+            }
+            changes.push(Upload::SetXattr { ino, name, value, how: XattrHow::Set });
+        }
+        for which in [AclKind::Access, AclKind::Default] {
+            let [acl, old] = [source, copy].map(|attr| attr.rights.as_ref()?.acl(which).cloned());
+            if acl != old {
+                changes.push(Upload::SetAcl { ino, which, acl, clear_setgid: false });
+            }
+        }
+        let summary = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.size, attr.mtime);
+        // This comes last, because an ACL changes the mode.
+        if is_outdated || source.rights != copy.rights || summary(source) != summary(copy) {
+            let change = AttrChange {
+                mode: Some(source.mode),
+                uid: Some(source.uid),
+                gid: Some(source.gid),
+                size: (source.kind == FileKind::File && (is_outdated || source.size != copy.size))
+                    .then_some(source.size),
+                atime: Some(source.atime),
+                mtime: Some(source.mtime),
+            };
+            changes.push(Upload::Setattr { ino, change });
+        }
+        Ok(changes)
     }
 }

@@ -14,8 +14,9 @@ use crate::transfer::upload::{Overwrite, Target};
 use crate::transfer::{Action, STANDARD, age_of, dir_of, with_path};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
+use kfs_client::content::inline_bytes;
 use kfs_sys::text::shown;
-use proto::chunk::{ChunkName, INLINE_BYTES};
+use proto::chunk::ChunkName;
 use proto::message::{Expected, Refusal};
 use proto::{Ino, Name};
 use std::cell::{Cell, RefCell};
@@ -145,7 +146,8 @@ async fn transfer(
             let uploaded =
                 put.send(&target, size, Some(&source.file), async || Ok(blocks.read()?), &allowance, bar).await?;
             // List the chunks first, because a consumer may remove the file as soon as it has its name.
-            let chunks = match uploaded.ino().filter(|_| old.is_some() || size > INLINE_BYTES as u64) {
+            let is_inline = old.is_none() && size <= inline_bytes(&put.uploader.client) as u64;
+            let chunks = match uploaded.ino().filter(|_| !is_inline) {
                 Some(ino) => chunks_of(put, path, ino).await?,
                 None => Vec::new(),
             };
@@ -164,11 +166,7 @@ async fn transfer(
 }
 
 async fn chunks_of(put: &Put<'_>, path: &OsStr, ino: Ino) -> Result<Vec<ChunkName>> {
-    let (mut chunks, mut next) = (Vec::new(), Some(0));
-    while let Some(from) = next {
-        let page = put.remote.extents(path, ino, from).await?;
-        chunks.extend(page.extents.iter().map(|extent| extent.chunk));
-        next = page.next;
-    }
+    let mut chunks = Vec::new();
+    put.remote.each_extent(path, ino, 0..u64::MAX, |extent| chunks.push(extent.chunk)).await?;
     Ok(chunks)
 }

@@ -10,10 +10,9 @@ use crate::remote::session::SessionError;
 use crate::transfer::extents::end_of;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use kfs_client::content::inline_piece;
 use proto::Ino;
-use proto::message::{
-    Attr, Expected, FallocateHow, FileKind, Op, Outcome, Piece, Refusal, Source, Upload, View, WriteAt,
-};
+use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Outcome, Refusal, Upload, View, WriteAt};
 
 /// Leaves one piece of a write for a final zero.
 const MAX_PART_EXTENTS: u32 = Upload::MAX_PIECES as u32 - 1;
@@ -75,8 +74,7 @@ impl Uploader {
         let mut payload = Bytes::new();
         if content_end < end {
             let zero = self.client.keys().seal_content(&[0])?;
-            let source = Source::Inline { payload_from: 0, payload_len: zero.sealed.len() as u32 };
-            pieces.push(Piece { offset: end - 1, len: 1, source, chunk_from: 0, key: zero.key });
+            pieces.push(inline_piece(&zero, end - 1, 1, 0));
             payload = zero.sealed;
         }
         for piece in &mut pieces {

@@ -1,21 +1,13 @@
 //! Fills a temporary file from another remote file, and publishes it like an upload.
-//!
-//! Within a namespace, the copy references the source's chunks. Another namespace has another key, so the content passes
-//! through this client.
 
 use super::{Inherit, PRIVATE_MODE, Target, TemporaryFile, Uploader};
 use crate::remote::Entry;
-use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::session::SessionError;
 use anyhow::{Result, ensure};
-use bytes::Bytes;
-use futures_util::TryStreamExt;
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::Ino;
-use proto::message::{Attr, AttrChange, FileKind, Range, Refusal, Upload, WriteAt};
-
-/// The most concurrent chunk uploads for one file.
-const UPLOADS_IN_FLIGHT: usize = 4;
+use proto::message::{Attr, AttrChange, FileKind, Range, Refusal};
 
 impl Uploader {
     /// Publishes one whole version of `source`, or leaves the target as it is.
@@ -60,7 +52,7 @@ impl Uploader {
 
     /// Returns the size of the version that it has copied.
     async fn copy_extents(&self, Entry { tree, path, attr }: &Entry, ino: Ino, progress: &ProgressBar) -> Result<u64> {
-        let (session, mut from, mut version) = (&self.session(), 0, None);
+        let (mut from, mut version) = (0, None);
         loop {
             let page = tree.extents(path, attr.ino, from).await?;
             ensure!(
@@ -69,17 +61,7 @@ impl Uploader {
                 shown(path)
             );
             let (size, next) = (page.attr.size, page.next);
-            if attr.ino.namespace() != ino.namespace() {
-                let write = |(offset, plain): (u64, Bytes)| async move {
-                    let bytes = plain.len() as u64;
-                    session.sharing(ShareCall::Write { ino, offset, plain }).await.map(|_| progress.inc(bytes))
-                };
-                tree.contents(page).try_for_each_concurrent(UPLOADS_IN_FLIGHT, write).await?;
-            } else if !page.extents.is_empty() {
-                progress.inc(page.extents.iter().map(|extent| u64::from(extent.len)).sum());
-                let pieces = page.into_references();
-                self.change(Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false }).await?;
-            }
+            tree.copy_page(page, (&self.session(), ino), None, progress).await?;
             let Some(next) = next else { return Ok(size) };
             from = next;
         }

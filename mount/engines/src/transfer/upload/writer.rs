@@ -12,7 +12,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use indicatif::ProgressBar;
-use kfs_client::{Client, SealedContent};
+use kfs_client::content::{SealedPiece, Started, new_piece, start};
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
 use proto::message::{FallocateHow, Op, Outcome, Piece, Range, Source, StoredExtent, Upload, View, WriteAt};
@@ -21,8 +21,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Smaller content is encrypted faster than another thread wakes.
-const SMALL_BYTES: usize = 64 << 10;
+/// Inline content waits for more only while it is smaller than this.
+const MIN_PAYLOAD_BYTES: usize = 64 << 10;
 /// The most uploaded chunks that wait for a write request. An interruption loses them and those in flight: up to 15
 /// MiB.
 const MAX_UNWRITTEN_PIECES: usize = 14;
@@ -33,13 +33,6 @@ const MIN_MOVE_BYTES: u64 = 2 * CHUNK_BYTES as u64;
 const MAX_UNCLONED_CHUNKS: usize = 64;
 const MAX_INLINE_BYTES: usize = INLINE_BYTES + SEALED_OVERHEAD_BYTES;
 
-struct SealedPiece {
-    piece: Piece,
-    extent: Extent,
-    /// The content, if it travels in the write request.
-    payload: Bytes,
-}
-
 pub struct Writer<'a> {
     requests: &'a Requests,
     ino: Ino,
@@ -49,11 +42,13 @@ pub struct Writer<'a> {
     offset: u64,
     /// The remote file's size once everything is written.
     size: u64,
-    uploads: VecDeque<JoinHandle<Result<SealedPiece>>>,
+    uploads: VecDeque<JoinHandle<Result<SealedPiece, SessionError>>>,
     pieces: Vec<Piece>,
     /// The inline content of `pieces`.
     payload: Vec<u8>,
     written_at: Instant,
+    /// The write request in flight. Uploads continue meanwhile.
+    writing: Option<Started<Result<Outcome, SessionError>>>,
     uncloned: Vec<(Reuse, Bytes)>,
     /// The extents that the file gets, in no order.
     extents: Vec<Extent>,
@@ -81,6 +76,7 @@ impl<'a> Writer<'a> {
             uploads: VecDeque::new(),
             pieces: Vec::new(),
             written_at: Instant::now(),
+            writing: None,
             payload: Vec::new(),
             uncloned: Vec::new(),
             extents: Vec::new(),
@@ -214,10 +210,10 @@ impl<'a> Writer<'a> {
 
     async fn upload(&mut self, offset: u64, plain: Bytes) -> Result<()> {
         let turn = self.allowance.pace(plain.len());
-        let upload = upload_piece(self.requests.client.clone(), offset, plain);
+        let client = self.requests.client.clone();
         self.uploads.push_back(tokio::spawn(async move {
             turn.await;
-            upload.await
+            Ok(new_piece(&client, offset, plain).await?)
         }));
         while self.uploads.len() >= self.window() {
             self.complete_one().await?;
@@ -244,6 +240,13 @@ impl<'a> Writer<'a> {
         while !self.uploads.is_empty() {
             self.complete_one().await?;
         }
+        self.complete_write().await
+    }
+
+    async fn complete_write(&mut self) -> Result<()> {
+        if let Some(write) = self.writing.take() {
+            write.await.map_err(SessionError::from)??;
+        }
         Ok(())
     }
 
@@ -252,7 +255,7 @@ impl<'a> Writer<'a> {
         let result = upload.await;
         // The drop must not poll a completed task again.
         self.uploads.pop_front();
-        let SealedPiece { mut piece, extent, payload } = result??;
+        let SealedPiece { mut piece, hash, payload, .. } = result??;
         if self.payload.len() + payload.len() > MAX_INLINE_BYTES {
             self.write_pieces().await?;
         }
@@ -261,10 +264,10 @@ impl<'a> Writer<'a> {
             self.payload.extend_from_slice(&payload);
         }
         self.progress.inc(piece.len.into());
+        self.extents.push(Extent::whole_chunk(piece.offset, piece.len, hash));
         self.pieces.push(piece);
-        self.extents.push(extent);
         let chunks = self.pieces.iter().filter(|piece| matches!(piece.source, Source::Chunk(_))).count();
-        if self.payload.len() >= SMALL_BYTES
+        if self.payload.len() >= MIN_PAYLOAD_BYTES
             || self.pieces.len() == Upload::MAX_PIECES
             || chunks >= self.window().min(MAX_UNWRITTEN_PIECES)
             || self.uploads.is_empty()
@@ -275,14 +278,17 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    async fn write_pieces(&mut self) -> Result<(), SessionError> {
+    async fn write_pieces(&mut self) -> Result<()> {
+        self.complete_write().await?;
         self.written_at = Instant::now();
         let (mut pieces, payload) = (std::mem::take(&mut self.pieces), std::mem::take(&mut self.payload));
         // The content of a failed clone comes late.
         pieces.sort_unstable_by_key(|piece| piece.offset);
         self.claim.spend(pieces.iter().map(|piece| u64::from(piece.len)).sum());
         let write = Upload::Write { ino: self.ino, at: WriteAt::Offsets, pieces, reserved: false };
-        self.requests.call(Op::Upload(write), payload.into()).await.map(drop)
+        let requests = self.requests.clone();
+        self.writing = Some(start(async move { requests.call(Op::Upload(write), payload.into()).await }));
+        Ok(())
     }
 
     /// How many chunks may be in flight. They get at most half of the session's window and the unreferenced chunks a
@@ -304,23 +310,4 @@ impl Drop for Writer<'_> {
             }
         }
     }
-}
-
-/// Encrypts content and uploads it. Content that fits into the write request is returned as its payload instead.
-async fn upload_piece(client: Client, offset: u64, plain: Bytes) -> Result<SealedPiece> {
-    let len = plain.len() as u32;
-    let content: SealedContent = if plain.len() <= SMALL_BYTES {
-        client.keys().seal_content(&plain)?
-    } else {
-        let client = client.clone();
-        proto::task::offload(move || client.keys().seal_content(&plain)).await??
-    };
-    let (source, payload) = if content.sealed.len() <= MAX_INLINE_BYTES {
-        (Source::Inline { payload_from: 0, payload_len: content.sealed.len() as u32 }, content.sealed)
-    } else {
-        let chunk = client.upload_chunk(&content, &client.patience()).await.map_err(SessionError::from)?;
-        (Source::Chunk(chunk), Bytes::new())
-    };
-    let piece = Piece { offset, len, source, chunk_from: 0, key: content.key };
-    Ok(SealedPiece { piece, extent: Extent::whole_chunk(offset, len, content.hash), payload })
 }

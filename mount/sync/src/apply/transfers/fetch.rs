@@ -90,7 +90,7 @@ impl Transfer for Fetching {
 impl Fetching {
     async fn compare(&self, download: &Download<'_>, disk: &Disk, local: Node) -> Result<Option<Fetched>> {
         let (file, mut extents) = (disk.open(&self.path, local)?, Vec::new());
-        let Some(attr) = download.compare(&file, &self.client, |extent| extents.push(extent.into())).await? else {
+        let Some(attr) = download.compare(&file, |extent| extents.push(extent.into())).await? else {
             return Ok(None);
         };
         let (mut fetched, signature) = self.describe(&attr, &file, &disk.locate(&self.path)?)?;
