@@ -7,6 +7,7 @@ use proto::message::StoredExtent;
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use std::fs::File;
+use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -35,6 +36,11 @@ pub fn read_extent(file: &File, extent: &StoredExtent) -> Option<Vec<u8>> {
 
 pub(super) fn end_of(extent: &StoredExtent) -> u64 {
     extent.offset + u64::from(extent.len)
+}
+
+/// Detects an accidental change of local content, several times faster than BLAKE3. It can differ between builds.
+pub(super) fn checksum(content: &[u8]) -> [u8; 8] {
+    foldhash::quality::FixedState::default().hash_one(content).to_le_bytes()
 }
 
 /// Whether the block is all zeros. It must not be longer than one chunk.

@@ -1,9 +1,9 @@
 //! The local file that a download fills.
 //!
-//! A resumable one has a second file of receipts, one per extent, each a hash of the extent's id and content. Bytes are
+//! A resumable one has a second file of receipts, one per extent, each a hash of the extent's id and checksum. Bytes are
 //! kept only if they match a receipt, so neither file has to be flushed, and the remote file may change in between.
 
-use super::extents::{extent_id, read_extent, zero};
+use super::extents::{checksum, extent_id, read_extent, zero};
 use super::{PARTIAL_LIFETIME, ResumeKey, age_of, is_generated};
 use crate::remote::TEMPORARY_PREFIX;
 use proto::message::StoredExtent;
@@ -76,14 +76,16 @@ impl Partial {
 
     /// Whether an earlier download has written this extent.
     pub(super) fn has(&self, extent: &StoredExtent) -> bool {
-        let is_intact = |content: Vec<u8>| self.earlier.binary_search(&receipt(extent, &content)).is_ok();
+        let has_receipt = |hashed: &[u8]| self.earlier.binary_search(&receipt(extent, hashed)).is_ok();
+        // Up to version 0.1.4, a receipt hashed the whole content.
+        let is_intact = |content: Vec<u8>| has_receipt(&checksum(&content)) || has_receipt(&content);
         extent.offset < self.resumed_bytes && read_extent(&self.file, extent).is_some_and(is_intact)
     }
 
     pub(super) fn write(&self, extent: &StoredExtent, content: &[u8]) -> io::Result<()> {
         self.file.write_all_at(content, extent.offset)?;
         let Some(mut receipts) = self.receipts.as_ref() else { return Ok(()) };
-        let receipt = receipt(extent, content);
+        let receipt = receipt(extent, &checksum(content));
         if self.earlier.binary_search(&receipt).is_ok() { Ok(()) } else { receipts.write_all(&receipt) }
     }
 
@@ -203,6 +205,18 @@ mod tests {
         fs::write(dir.path().join(".kfs-part-of-my-own-notes-and-drafts"), "").unwrap();
         remove_idle(dir.path(), Duration::ZERO, &[]);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_receipt_of_version_0_1_4_is_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = ResumeKey::of(&[b"file"]);
+        let hash = blake3::hash(&[b"data", &extent_id(&extent(0, 1))[..]].concat());
+        for (path, content) in files_of(dir.path(), key).iter().zip([&b"data"[..], &hash.as_bytes()[..16]]) {
+            create(path, 0o600).unwrap().write_all(content).unwrap();
+        }
+        let partial = Partial::resume(dir.path(), key).unwrap();
+        assert!(partial.has(&extent(0, 1)) && !partial.has(&extent(0, 2)));
     }
 
     #[test]

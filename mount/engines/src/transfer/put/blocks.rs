@@ -1,6 +1,6 @@
 //! Reads a local file for its upload, and tells afterwards whether the blocks are one version of it.
 
-use crate::transfer::extents::{is_zero, skip_hole};
+use crate::transfer::extents::{checksum, is_zero, skip_hole};
 use crate::transfer::upload::Block;
 use crate::transfer::{age_of, mtime_of, read_chunk};
 use proto::chunk::CHUNK_BYTES;
@@ -48,7 +48,7 @@ impl<'a> Blocks<'a> {
         }
         // Zeros and holes must give the same digest.
         if !is_zero(&plain) {
-            self.hasher.update(&plain).update(&self.offset.to_le_bytes());
+            self.hasher.update(&checksum(&plain)).update(&self.offset.to_le_bytes());
         }
         Ok(Some(Block::Data(plain)))
     }
