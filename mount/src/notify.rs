@@ -22,12 +22,13 @@ pub use script::{ScriptedReply, is_placeholder};
 use anyhow::Context;
 use follower::Follower;
 use kfs_client::RequestTimes;
+use kfs_client::lock;
 use kfs_engines::watch::WatchError;
 use kfs_fs::Stat;
 use kfs_routing::Volumes;
 use proto::{Ino, NamespaceId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -165,8 +166,4 @@ impl Notifier {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,6 +5,7 @@
 
 use super::journals;
 use futures_util::future::join_all;
+pub(super) use kfs_client::lock;
 use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit};
 use kfs_engines::remote::place::{is_visible, share_path};
 use kfs_fs::error::FsError;
@@ -14,7 +15,7 @@ use proto::message::ShareInfo;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -368,8 +369,4 @@ impl Volumes {
         String::from_utf8_lossy(&self.share(fs.client().namespace()).as_ref().map(share_path).unwrap_or_default())
             .into_owned()
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

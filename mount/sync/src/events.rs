@@ -10,12 +10,13 @@ pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
 
 use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;
+pub use kfs_client::lock;
 use kfs_client::{CallError, Client, ExtensionError};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
 use proto::NamespaceId;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -114,10 +115,6 @@ impl Events {
             }
         });
     }
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs `chore` whenever it is `due`, until `work` ends.
