@@ -32,7 +32,7 @@ impl File {
         self.read_range_into(range, &mut content).map(|()| content)
     }
 
-    /// Like [`File::read_range`], but writes the bytes as they arrive, and holds at most 16 MiB of them.
+    /// Like [`File::read_range`], but writes the bytes as they arrive, and holds at most 20 MiB of them.
     pub fn read_range_into(&self, range: Range<u64>, mut output: impl Write) -> Result<()> {
         // With a shared flow, stalled outputs would block all other reads.
         let flow = Flow::new(Rate::default());
