@@ -249,7 +249,8 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
                 Some(extension) => {
                     let has_fallback = match &extension {
                         Extension::History(request) => request.machine_version() > 2,
-                        other => matches!(other, Extension::Restore { .. } | Extension::Continue { .. }),
+                        Extension::Restore { .. } | Extension::Continue { .. } | Extension::Path(_) => true,
+                        _ => false,
                     };
                     let wait_limit = client.patience().bounded(client.timeout());
                     let reply = match is_per_entry(&op, Some(&extension)) {
