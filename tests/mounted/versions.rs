@@ -34,6 +34,20 @@ fn start_held_back(cluster: &Cluster, version: &str) -> Process {
 }
 
 #[test]
+fn paths_resolve_name_by_name_on_machine_version_6() {
+    let cluster = Cluster::bare(&executable(), Broker::shared).unwrap();
+    let _server = start_held_back(&cluster, "6");
+    cluster.user_add_unprotected("ben").unwrap();
+    let body = r#"
+        export KFS_BROKERS=$BROKERS KFS_USER=ann KFS_PASSWORD_FILE=$PASSWORD
+        kfs mkdir -p /a/b/c; echo text | kfs put - /a/b/c/file; kfs share /a/b ben
+        kfs cat /a/b/c/file; kfs cat /Shared/ann/b/c/file; kfs ls /a/b/c"#;
+    let shell = cluster.shell(body).env("BROKERS", cluster.broker.bootstrap());
+    let output = shell.env("PASSWORD", cluster.password_file("ann")).finish().unwrap().text();
+    assert!(output.trim_end().ends_with("text\ntext\nfile"), "{output}");
+}
+
+#[test]
 fn undelete_brings_back_a_git_repository() {
     let (mount, copy) = (mounted("undelete"), Scratch::new("copy"));
     let body = r#"
