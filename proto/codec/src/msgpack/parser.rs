@@ -114,8 +114,8 @@ impl<'de> Parser<'de> {
         match self.token()? {
             Token::Unsigned(value) => Ok(value.into()),
             Token::Signed(value) => Ok(value as u128),
-            Token::Binary(bytes) if is_short_binary && let Ok(bytes) = bytes.try_into() => {
-                Ok(u128::from_be_bytes(bytes))
+            Token::Binary(bytes) if is_short_binary && bytes.len() == size_of::<u128>() => {
+                Ok(bytes.iter().fold(0, |number, byte| number << 8 | u128::from(*byte)))
             }
             token => Err(token.mismatch(&"a 128-bit number")),
         }
