@@ -370,6 +370,15 @@ impl Client {
             + self.inner.downloader.delays()
     }
 
+    /// Announces content that will soon cross `topic`, so that the connections which helped before open at once.
+    #[doc(hidden)]
+    pub fn prepare_transfer(&self, topic: proto::log::Topic, bytes: u64) {
+        let bandwidth = &self.inner.bandwidth;
+        if bandwidth.up.rate().or(bandwidth.down.rate()).is_none() {
+            self.inner.context.config.log.prepare_transfer(topic, bytes);
+        }
+    }
+
     /// How many concurrent chunk uploads fill the link, from 2 to [`UPLOADS_MOST`].
     pub fn uploads_at_once(&self) -> usize {
         self.inner.uploader.uploads_at_once()

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_client::content::MAX_WINDOW;
 use kfs_sys::text::shown;
+use proto::log::Topic;
 use proto::message::{Attr, FileKind, StoredExtent};
 use proto::{Ino, Time};
 use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
@@ -146,6 +147,9 @@ impl Download<'_> {
                     // Yield, so that Ctrl-C is handled during a long run of skipped extents.
                     tokio::task::yield_now().await;
                 } else {
+                    if let Some(client) = tree.session.client() {
+                        allowance.announce(client, Topic::Bulk, extent.len as usize);
+                    }
                     let turn = allowance.pace(extent.len as usize);
                     reader.start(extent, turn);
                 }

@@ -1,9 +1,12 @@
 //! Divides the memory and the bandwidth of one direction among files. A small file never waits for a large one.
 
 use super::is_large;
+use kfs_client::Client;
 use kfs_client::content::Throttle;
 pub use kfs_sys::rate::Rate;
 use proto::chunk::CHUNK_BYTES;
+use proto::log::Topic;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 const SMALL_BYTES_IN_FLIGHT: usize = 8 << 20;
@@ -25,6 +28,9 @@ pub struct Allowance<'a> {
     flow: &'a Flow,
     is_large: bool,
     permit: Option<SemaphorePermit<'a>>,
+    /// The file's size; 0 for a stream.
+    size: u64,
+    transferred_bytes: AtomicU64,
 }
 
 impl Flow {
@@ -41,13 +47,14 @@ impl Flow {
         let is_large = is_large(size);
         let (budget, cost) = if is_large { (&self.large_files, 1) } else { (&self.small_bytes, size as u32) };
         let permit = budget.acquire_many(cost).await.expect("nothing closes the semaphores");
-        Allowance { flow: self, is_large, permit: Some(permit) }
+        Allowance { flow: self, is_large, permit: Some(permit), size, transferred_bytes: AtomicU64::new(0) }
     }
 
     /// Admits a stream without waiting, because its writer may hold all other allowances. A stream beyond the limit
     /// gets one chunk in flight.
     pub fn admit_stream(&self) -> Allowance<'_> {
-        Allowance { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
+        let permit = self.large_files.try_acquire().ok();
+        Allowance { flow: self, is_large: true, permit, size: 0, transferred_bytes: AtomicU64::new(0) }
     }
 }
 
@@ -65,6 +72,15 @@ impl Allowance<'_> {
         }
         let files = if self.is_large { LARGE_FILES_IN_FLIGHT - self.flow.large_files.available_permits() } else { 1 };
         (total / files).max(1)
+    }
+
+    /// Counts `bytes` that will cross `topic`. Beyond the first chunk the file is no small edit, so the client gets to
+    /// open connections for all of it.
+    pub(super) fn announce(&self, client: &Client, topic: Topic, bytes: usize) {
+        let before = self.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if (before..before + bytes as u64).contains(&(CHUNK_BYTES as u64)) && self.flow.all.rate().is_none() {
+            client.prepare_transfer(topic, self.size);
+        }
     }
 
     /// Charges `bytes` to the bandwidth limit at once. The returned future waits until they may be transferred.

@@ -136,7 +136,9 @@ impl View {
 
     /// What earlier transfers in this direction have found, if they used the present link.
     pub fn finding(&self, direction: Direction) -> Option<Finding> {
-        self.memory.finding(Route { direction, round_trip: self.monitor.round_trip()? }, SystemTime::now())
+        // Uploads ask for every chunk, and the round trip costs a system call for each socket.
+        let round_trip = self.memory.knows_links().then(|| self.monitor.round_trip())??;
+        self.memory.finding(Route { direction, round_trip }, SystemTime::now())
     }
 
     pub fn note_finding(&self, direction: Direction, finding: Finding) {

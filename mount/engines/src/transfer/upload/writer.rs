@@ -15,6 +15,7 @@ use indicatif::ProgressBar;
 use kfs_client::content::{SealedPiece, Started, new_piece, start};
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
+use proto::log::Topic;
 use proto::message::{FallocateHow, Op, Outcome, Piece, Range, Source, StoredExtent, Upload, View, WriteAt};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -211,6 +212,7 @@ impl<'a> Writer<'a> {
     async fn upload(&mut self, offset: u64, plain: Bytes) -> Result<()> {
         let turn = self.allowance.pace(plain.len());
         let client = self.requests.client.clone();
+        self.allowance.announce(&client, Topic::Chunks, plain.len());
         self.uploads.push_back(tokio::spawn(async move {
             turn.await;
             Ok(new_piece(&client, offset, plain).await?)

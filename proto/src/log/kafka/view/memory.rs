@@ -90,6 +90,10 @@ impl Memory {
         self.save();
     }
 
+    pub fn knows_links(&self) -> bool {
+        !lock(&self.facts).links.is_empty()
+    }
+
     pub fn finding(&self, route: Route, now: SystemTime) -> Option<Finding> {
         let known = lock(&self.facts).links.iter().copied().find(|link| link.route.matches(route))?;
         is_newer_than(known.measured_at, LINK_LIFETIME, now).then_some(known.finding)
