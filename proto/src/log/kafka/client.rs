@@ -90,7 +90,8 @@ where
             reason: description,
         },
         KafkaError::ClientCreation(reason) => {
-            LogError::Refused { tried: "start a client".to_owned(), reason: with_feature_hint(reason) }
+            let reason = tls::with_file_hint(config, with_feature_hint(reason));
+            LogError::Refused { tried: "start a client".to_owned(), reason }
         }
         other => refusal("start a client".to_owned(), &other),
     })

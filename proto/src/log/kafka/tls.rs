@@ -1,8 +1,10 @@
 //! Chooses the CAs for brokers and token endpoints, so that the bundled OpenSSL behaves like the system's.
 
+use super::properties::is_path;
 use openssl::provider::Provider;
 use rdkafka::ClientConfig;
 use std::ffi::OsString;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -26,6 +28,17 @@ pub(super) fn complete(config: &mut ClientConfig) {
         trust.apply_to_brokers(config);
     }
     trust.apply_to_token_endpoint(config);
+}
+
+/// Replaces OpenSSL's complaint about a file that cannot be opened, which omits the path.
+pub(super) fn with_file_hint(config: &ClientConfig, reason: String) -> String {
+    let named = config.config_map().into_iter().filter(|(key, path)| is_path(key, path) && reason.contains(key));
+    let Some((key, path, error)) =
+        named.filter_map(|(key, path)| Some((key, path, File::open(path).err()?))).min_by_key(|found| found.0)
+    else {
+        return reason;
+    };
+    format!("cannot read {key} {path:?}: {error}; copy that file to this machine, or correct its path in [kafka]")
 }
 
 /// Older tools encrypt PKCS#12 stores with RC2. If the provider is missing, opening such a store reports that.
