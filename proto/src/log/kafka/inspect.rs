@@ -53,8 +53,12 @@ impl Inspector {
 
     /// Asks for each topic by name, because a full listing omits forbidden topics.
     pub fn survey(&self) -> Result<Survey, LogError> {
+        self.survey_within(self.cluster.settings.timeout)
+    }
+
+    pub fn survey_within(&self, timeout: Duration) -> Result<Survey, LogError> {
         let mut survey = Survey::default();
-        self.query(|timeout| {
+        self.query(timeout, |timeout| {
             for topic in Topic::ALL.into_iter().skip(survey.topics.len()) {
                 let metadata = self.cluster.view.metadata(self.consumer.client(), topic, timeout)?;
                 let brokers = metadata.brokers().iter();
@@ -93,7 +97,8 @@ impl Inspector {
 
     /// Sends a request to the partition's leader, at its advertised address.
     pub fn reach_leader(&self, topic: Topic, partition: i32) -> Result<(), LogError> {
-        self.query(|timeout| self.consumer.fetch_watermarks(self.cluster.name(topic), partition, timeout)).map(drop)
+        let request = |timeout| self.consumer.fetch_watermarks(self.cluster.name(topic), partition, timeout);
+        self.query(self.cluster.settings.timeout, request).map(drop)
     }
 
     /// The kind of the latest connection failure.
@@ -105,8 +110,12 @@ impl Inspector {
         Topic::ALL.into_iter().find(|topic| self.cluster.name(*topic) == name)
     }
 
-    fn query<T>(&self, mut request: impl FnMut(Duration) -> Result<T, KafkaError>) -> Result<T, LogError> {
-        retry_query(&self.cluster, &self.consumer.context().last_error, self.cluster.settings.timeout, |timeout| {
+    fn query<T>(
+        &self,
+        timeout: Duration,
+        mut request: impl FnMut(Duration) -> Result<T, KafkaError>,
+    ) -> Result<T, LogError> {
+        retry_query(&self.cluster, &self.consumer.context().last_error, timeout, |timeout| {
             client::serve_events(&self.consumer);
             request(timeout).inspect_err(|_| client::serve_events(&self.consumer))
         })
