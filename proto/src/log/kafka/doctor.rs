@@ -1,28 +1,33 @@
 //! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs, replicas, clocks, the link and topic settings.
 
 mod clocks;
+mod connection;
 mod link;
+mod listener;
+
+#[doc(hidden)]
+pub use connection::test_connection;
 
 use super::acl::{self, Operation, Resource, Role};
 use super::inspect::{Inspector, Survey, TopicState};
 use super::settings::KafkaSettings;
 use super::{audit, faults, topics};
-use crate::log::{LogError, Topic};
+use crate::log::Topic;
 use crate::print::report::Report;
+use connection::{connect, unverified_by};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeMap;
 
 const FIX_BROKERS: &str = "check `brokers`, DNS and the firewall, that security.protocol in [kafka] matches the \
                            broker's listener, and that this address is below the broker's max.connections.per.ip";
-const FIX_TLS: &str = "in [kafka], set ssl.ca.location to the brokers' CA certificate and check the other ssl.* \
-                       properties; connect by a name that the broker's certificate lists";
 const FIX_REPLICAS: &str = "ask the Kafka team to restore those brokers, or to move the replicas to others";
-const FIX_LOGIN: &str = "check sasl.mechanism and its password, keytab, ticket or token source in [kafka]";
 
 /// Adds the findings to `report`. Returns whether Kafka works well enough to try a kfs server.
 pub fn examine(settings: &KafkaSettings, role: Role, report: &mut Report) -> bool {
     let problems = report.problems();
-    let Some((inspector, survey)) = connect(settings, report) else {
+    let connected =
+        connect(settings, &|_| {}).map_err(|failure| report.problem(failure.check, failure.error, failure.fix));
+    let Ok((inspector, survey)) = connected else {
         for check in ["topics", "acl", "settings"] {
             report.skip(check, "needs a connection to Kafka");
         }
@@ -45,25 +50,6 @@ pub fn examine(settings: &KafkaSettings, role: Role, report: &mut Report) -> boo
         link::examine(settings, doctor.report);
     }
     works
-}
-
-fn connect(settings: &KafkaSettings, report: &mut Report) -> Option<(Inspector, Survey)> {
-    let (error, code) = match Inspector::new(settings) {
-        Ok(inspector) => match inspector.survey() {
-            Ok(survey) => return Some((inspector, survey)),
-            Err(error) => (error, inspector.failure()),
-        },
-        Err(error) => (error, None),
-    };
-    let (check, fix) = match (code, &error) {
-        (Some(RDKafkaErrorCode::SSL), _) => ("tls", FIX_TLS),
-        (Some(RDKafkaErrorCode::Authentication), _) => ("login", FIX_LOGIN),
-        (None, LogError::Refused { reason, .. }) if reason.contains("ssl.") => ("tls", FIX_TLS),
-        (None, LogError::Refused { .. }) => ("config", "correct the table [kafka] of the configuration"),
-        _ => ("brokers", FIX_BROKERS),
-    };
-    report.problem(check, error, fix);
-    None
 }
 
 struct Doctor<'a> {
@@ -138,13 +124,9 @@ impl Doctor<'_> {
     fn security(&mut self) {
         let property = |key| self.settings.property(key);
         let protocol = property("security.protocol").unwrap_or("plaintext").to_ascii_uppercase();
-        let unverified =
-            [("enable.ssl.certificate.verification", "false"), ("ssl.endpoint.identification.algorithm", "none")]
-                .into_iter()
-                .find(|(key, off)| property(key).is_some_and(|value| value.eq_ignore_ascii_case(off)));
-        match unverified {
+        match unverified_by(self.settings) {
             _ if !protocol.ends_with("SSL") => self.report.skip("tls", format!("security.protocol is {protocol}")),
-            Some((key, _)) => {
+            Some(key) => {
                 self.report.warning(
                     "tls",
                     "the broker's identity is not verified",
