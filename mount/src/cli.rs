@@ -2,6 +2,7 @@
 
 mod account;
 mod author;
+mod autostart;
 mod bench;
 mod compare;
 mod connection;
@@ -96,6 +97,9 @@ enum Command {
     Shell(shell::ShellArgs),
     /// List or retrieve changes that mounts saved locally as conflicts.
     Recover(recover::RecoverArgs),
+    /// Mount a directory at boot, or sync a folder at login. It uses the saved login.
+    #[command(subcommand)]
+    Autostart(autostart::Command),
     /// Show the state and pending changes of a mount or a synced folder.
     Status(status::StatusArgs),
     /// Wait until all changes of a mount or a synced folder are durable. Exits with 1 if any is not.
@@ -129,6 +133,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let done = match args.command {
         Command::Dev(args) => crate::dev::run(args),
         Command::Account(command) => account::run(command),
+        Command::Autostart(command) => autostart::run(&command),
         Command::Status(args) => status::run(args),
         Command::Flush(args) => flush::run(&args),
         Command::Warm(args) => warm::run(&args),

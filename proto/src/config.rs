@@ -6,6 +6,8 @@
 //! line and key.
 
 mod file;
+#[doc(hidden)]
+pub mod invitation;
 mod java;
 #[cfg(test)]
 mod tests;
@@ -18,10 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use file::kafka_table;
 pub use value::{check_brokers, check_prefix, check_user, parse_duration, parse_size};
 
 /// The file for everyone on the machine.
@@ -29,6 +34,10 @@ pub const SYSTEM_FILE: &str = "/etc/kfs/config.toml";
 
 /// The property that carries `metrics` of `[server]`, because a new public field would break users of [`ServerOptions`].
 const SERVER_METRICS: &str = "kfs.server.metrics";
+
+/// The ends of the Kafka properties whose value is a secret.
+#[doc(hidden)]
+pub const SECRET_PROPERTIES: [&str; 4] = ["password", "passphrase", "secret", "key.pem"];
 
 /// The settings from one source: a file, the environment or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -198,6 +207,29 @@ impl Config {
         self
     }
 
+    /// Takes the TLS and SASL settings from `file` alone. Its other Kafka properties are defaults.
+    #[doc(hidden)]
+    pub fn with_kafka_login(mut self, file: &Path) -> Result<Self, ConfigError> {
+        self.replace_kafka_login(file::read(file)?.kafka);
+        self.files.push(file.to_owned());
+        Ok(self)
+    }
+
+    fn replace_kafka_login(&mut self, mut login: Properties) {
+        const STARTS: [&str; 7] = ["security.", "ssl.", "enable.ssl.", "sasl.", "https.", "kfs.token.", "kfs.msk."];
+        self.kafka.0.retain(|key, _| !STARTS.iter().any(|start| key.starts_with(start)));
+        login.0.append(&mut self.kafka.0);
+        self.kafka = login;
+    }
+
+    /// The configuration files that have a Kafka password or key, and that every local user may read.
+    #[doc(hidden)]
+    pub fn exposed_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let is_password = |key: &String| SECRET_PROPERTIES.iter().any(|end| key.ends_with(end));
+        let exposed = self.files.iter().filter(|file| is_world_readable(file));
+        exposed.filter(move |file| file::read(file).is_ok_and(|options| options.kafka.0.keys().any(is_password)))
+    }
+
     /// Where the server serves metrics.
     pub fn server_metrics(&self) -> Option<std::net::SocketAddr> {
         self.kafka.0.get(SERVER_METRICS)?.parse().ok()
@@ -214,6 +246,11 @@ impl Config {
         }
         .with_config_files(&self.files))
     }
+}
+
+#[doc(hidden)]
+pub fn is_world_readable(file: &Path) -> bool {
+    file.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o004 != 0)
 }
 
 /// Lets Kafka clients follow the credentials in configuration files. A process that inherits its settings calls this.

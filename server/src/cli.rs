@@ -11,6 +11,7 @@ mod compact;
 pub mod devices;
 mod doctor;
 mod history;
+mod invite;
 mod layout;
 mod log;
 #[doc(hidden)]
@@ -38,6 +39,7 @@ use crate::{NewLog, Server, ServerConfig};
 use accounts::Accounts;
 use anyhow::{Context, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use proto::config::invitation::Invitation;
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -182,6 +184,12 @@ enum User {
         /// Also write a device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
+        /// Write an invitation for `kfs login FILE`. It has the user's first password, by default a random one.
+        #[arg(long, value_name = "FILE")]
+        invite: Option<PathBuf>,
+        /// The clients' brokers and Kafka settings for the invitation, as a configuration file or Java properties.
+        #[arg(long, value_name = "FILE", requires = "invite")]
+        client_config: Option<PathBuf>,
         #[command(flatten)]
         record: Record,
         #[command(flatten)]
@@ -189,6 +197,8 @@ enum User {
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Write an invitation for an existing user. It has the Kafka settings, but no kfs password.
+    Invite(invite::Args),
     /// Reset a user's password with the recovery key.
     ///
     /// This ends the user's sessions and revokes all device credentials. Unsent changes stay in each mount's journal
@@ -482,23 +492,32 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
 
 fn users(user: User) -> anyhow::Result<()> {
     match user {
-        User::Add { name, uid, gid, quota, credential, record, password, cluster } => {
+        User::Add { name, uid, gid, quota, credential, invite, client_config, record, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let accounts = Accounts::of([name.as_str()].into_iter(), uid, gid);
             let (uid, gid) = accounts.owner(&name);
-            let password =
-                read_password("kfs-server", password.password_file.as_deref(), &format!("New password for {name}"))?;
+            let invitation = invite.as_ref().map(|_| Invitation::new(&name, &setting.kafka, client_config.as_deref()));
+            let invitation = invitation.transpose()?;
+            let password = match password.password_file.as_deref() {
+                None if invite.is_some() => invite::random_password(),
+                file => read_password("kfs-server", file, &format!("New password for {name}"))?,
+            };
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
             let spec = UserSpec { name: name.clone(), uid, gid, password, device };
             connected(&setting, async |mut admin| {
                 record.apply(&mut admin)?;
+                // Write the files first, so that a secret that cannot be saved is never registered.
+                if let (Some(file), Some(invitation)) = (&invite, invitation) {
+                    let password =
+                        String::from_utf8(spec.password.to_vec()).ok().context("the password is not UTF-8")?;
+                    invitation.with_password(password).write(file)?;
+                }
                 if let (Some(file), Some(device)) = (&credential, &spec.device) {
-                    // Write the file first, so that a credential that cannot be saved is never registered.
-                    device.write(file)?;
+                    device.write(file).inspect_err(|_| drop(invite.as_ref().map(std::fs::remove_file)))?;
                 }
                 let added = admin.user_add(std::slice::from_ref(&spec)).await;
-                remove_credential_if_rejected(added, credential.as_deref())?;
+                remove_if_rejected(added, &[("device credential", &credential), ("invitation", &invite)])?;
                 accounts::warn_of_similar_names(&mut admin, [name.as_str()]).await;
                 Ok(())
             })?;
@@ -508,9 +527,10 @@ fn users(user: User) -> anyhow::Result<()> {
                 quota::run(name.as_str(), quota, None, &setting)
                     .with_context(|| format!("{name} was added, but may have no quota; set it with `user quota`"))?;
             }
-            errln!("next, on the user's machine: {}", login_command(&name, &setting.kafka));
+            invite::print_next_step(&name, invite.as_deref(), &setting.kafka);
             Ok(())
         }
+        User::Invite(args) => invite::run(&args),
         User::Passwd { name, recovery: key_file, choice, credential, password, cluster } => {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
@@ -531,8 +551,10 @@ fn users(user: User) -> anyhow::Result<()> {
                 renewals::renew(&mut admin, &received, &pair, &recovery).await;
                 user_status::warn_of_lost_shares(&mut admin, &name).await;
                 let Some(device) = &device else { return Ok(()) };
-                let added =
-                    remove_credential_if_rejected(admin.device_add(&name, device, &pair).await, credential.as_deref());
+                let added = remove_if_rejected(
+                    admin.device_add(&name, device, &pair).await,
+                    &[("device credential", &credential)],
+                );
                 added.map_err(|error| {
                     error.context(
                         "the password was changed and earlier credentials were revoked, but the new credential was \
@@ -620,33 +642,26 @@ async fn epoch_of(setting: &Setting, identity: &Identity, log: &KafkaLog) -> any
     }
 }
 
-/// Deletes the credential file if its registration failed. If the result is unknown the file stays, because it may be
-/// the only way to decrypt the user's files.
-fn remove_credential_if_rejected(done: Result<(), AdminError>, credential: Option<&Path>) -> anyhow::Result<()> {
+/// Deletes the files with new secrets if their registration failed. If the result is unknown the files stay, because
+/// they may be the only way to decrypt the user's files.
+fn remove_if_rejected(done: Result<(), AdminError>, files: &[(&str, &Option<PathBuf>)]) -> anyhow::Result<()> {
     let Err(error) = done else { return Ok(()) };
-    let Some(file) = credential else { return Err(error.into()) };
-    if let AdminError::NoServer { change: true, .. } = error {
-        let kept = format!("the device credential stays in {}, in case the change takes effect", file.display());
-        return Err(anyhow::Error::from(error).context(kept));
+    let is_unknown = matches!(error, AdminError::NoServer { change: true, .. });
+    let mut error = anyhow::Error::from(error);
+    for (what, file) in files.iter().filter_map(|(what, file)| Some((what, file.as_ref()?))) {
+        if is_unknown {
+            error = error.context(format!("the {what} stays in {}, in case the change takes effect", file.display()));
+        } else {
+            let _ = std::fs::remove_file(file);
+        }
     }
-    let _ = std::fs::remove_file(file);
-    Err(error.into())
+    Err(error)
 }
 
 fn print_credential_path(credential: Option<&Path>) -> anyhow::Result<()> {
     match credential {
         Some(file) => Ok(outln!("the device credential is in {}", file.display())?),
         None => Ok(()),
-    }
-}
-
-fn login_command(name: &UserName, kafka: &KafkaSettings) -> String {
-    let address = format!("{name}@{}", kafka.brokers.replace(' ', ""));
-    let is_plain = address.chars().all(|c| c.is_ascii_alphanumeric() || "@:,._-".contains(c));
-    let address = if is_plain { address } else { backup::shell_word(Path::new(&address)) };
-    match kafka.prefix.as_str() {
-        "kfs" => format!("kfs login {address}"),
-        prefix => format!("kfs login {address} --prefix={prefix}"),
     }
 }
 

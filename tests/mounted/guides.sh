@@ -53,6 +53,7 @@ test_server_guide() {
     grep User:alice kfs-topics.sh
 
     mkdir photos && echo picture >photos/a.jpg
+    [[ -e alice.kfs ]] || kfs-server user invite alice "${server[@]}"
     open_page mount/docs/first-files.md
     guide
     cmp {photos,saved}/a.jpg
@@ -92,11 +93,32 @@ test_boot_guide() {
     # The boot test runs the guide with systemd.
     open_page mount/docs/boot.md -e /^systemctl/d
     manual 'With fstab' fstab >/etc/fstab
-    guide
+    guide '^With'
     setpriv --reuid alice --regid alice --clear-groups sh -c 'echo hello >/mnt/files/note'
     if setpriv --reuid nobody cat /mnt/files/note; then exit 1; fi
     umount /mnt/files
     [[ $(as alice cat /note) = hello ]]
+
+    kfs-server user add carol --data "$DATA" --invite carol.kfs --password-file - <<<"$password"
+    unset KFS_CONFIG
+    mkdir /mnt/home
+    sed -i -E 's|^(alice(:[^:]*){4}):[^:]*|\1:/mnt/home|' /etc/passwd
+    HOME=/mnt/home kfs login carol.kfs
+    # The variable stands for sudo.
+    open_page mount/docs/boot.md -e "s/^sudo /SUDO_UID=$(id -u alice) /"
+    if guide '^Mount'; then exit 1; fi
+    printf '# a last line without an end' >/etc/fstab
+    guide '^Mount'
+    guide '^Mount' | grep '^updated'
+    if SUDO_UID=$(id -u alice) kfs autostart mount /mnt/other -o misspelt; then exit 1; fi
+    [[ $(grep -c '^carol@' /etc/fstab) = 1 && $(echo /etc/kfs/carol-* | wc -w) = 2 ]]
+    setpriv --reuid alice --regid alice --clear-groups sh -c 'echo mine >/mnt/files/note'
+    umount /mnt/files
+    rm -r /mnt/home carol.kfs
+    mount /mnt/files
+    soon mountpoint /mnt/files
+    [[ $(cat /mnt/files/note) = mine && $(stat -c %a:%U /mnt/files) = 700:alice ]]
+    umount /mnt/files
 }
 
 test_scripts_guide() {
@@ -121,6 +143,15 @@ test_sync_guide() {
     guide question
     kfs flush Documents
     [[ $(ls files/Documents | xargs) = 'photos release.log todo.txt' && -e Documents/photos/20.jpg ]]
+
+    # The boot test runs this section with systemd.
+    mkdir bin
+    printf '#!/bin/sh\necho "$@" >~/called\n' >bin/systemctl
+    printf '#!/bin/sh\necho kfs-sync@Documents.service\n' >bin/systemd-escape
+    chmod +x bin/*
+    PATH=~/bin:$PATH guide 'at login'
+    grep -x -- '--user enable --force --now kfs-sync@Documents.service' called
+    grep -xF "ExecStart=\"$(command -v kfs)\" sync %f" .config/systemd/user/kfs-sync@Documents.service
 }
 
 test_undo_guide() {

@@ -34,6 +34,7 @@ mod history_dir;
 mod holes;
 mod interrupts;
 mod jobs;
+mod joining;
 mod large;
 mod layout;
 mod library;

@@ -349,9 +349,10 @@ impl Invocation {
     }
 }
 
-/// Extracts a program's one-line error. All other lines must be log lines.
+/// Extracts a program's one-line error. All other lines must be log lines, or notices of a delay.
 pub fn reason(stderr: &str) -> Result<String> {
-    let is_log = |line: &&str| [" INFO ", " WARN ", " ERROR "].iter().any(|level| line.contains(level));
+    let is_log =
+        |line: &&str| [" INFO ", " WARN ", " ERROR ", "kfs: waiting up to "].iter().any(|level| line.contains(level));
     let lines: Vec<&str> = stderr.lines().filter(|line| !is_log(line)).collect();
     match lines.as_slice() {
         [line] if !line.is_empty() => Ok((*line).to_owned()),

@@ -5,7 +5,7 @@
 
 mod saved;
 
-pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
+pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir, replace_private};
 
 use crate::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;
@@ -105,6 +105,11 @@ impl Login {
                 (user, Secret::Password(password))
             }
         };
+        Login::with_secret(&config, user, secret)
+    }
+
+    /// Ignores the user and the secret that the configuration names.
+    pub fn with_secret(config: &Config, user: UserName, secret: Secret) -> anyhow::Result<Login> {
         let mut kafka = config.kafka_settings()?.with_client_name("kfs-cli");
         kafka.timeout = config.mount.timeout;
         if let Some(file) = config.credential.as_deref().and_then(saved::broker_cache) {
@@ -142,7 +147,8 @@ fn read_credential(file: &Path) -> anyhow::Result<DeviceCredential> {
 
 /// The user of a password login. Fails without brokers, so that nobody types a password in vain.
 pub fn user_of(config: &Config) -> anyhow::Result<UserName> {
-    let how = "run `kfs login USER@HOST:PORT`, or set --brokers, KFS_BROKERS or `brokers` in the configuration file";
+    let how = "run `kfs login INVITATION` or `kfs login USER@HOST:PORT`, or set --brokers, KFS_BROKERS or `brokers` in \
+               the configuration file";
     anyhow::ensure!(config.brokers.is_some(), ConfigError::Missing { what: "Kafka broker", how });
     let name = config.user.clone().or_else(|| std::env::var("USER").ok());
     user_name(&name.context("no user is given; run `kfs login`, write USER@HOST:PORT, or set --user or KFS_USER")?)

@@ -1,15 +1,16 @@
 //! `kfs doctor`: checks what a mount needs, and names a fix for each problem.
 
+use super::account::attempt::{Attempt, Settings};
 use crate::program::journal_dir;
 use indicatif::BinaryBytes;
-use kfs_client::connect::{Access, Login};
-use kfs_client::{Client, ConnectError, JournalConfig};
+use kfs_client::connect::{Access, Login, load_config, user_of};
+use kfs_client::{Client, ConnectError, JournalConfig, Secret};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
 use kfs_engines::shares::places::{self, Place};
 use kfs_sys::attach;
 use kfs_sys::text::{quoted, shown};
-use proto::config::Config;
+use proto::config::{Config, Options};
 use proto::log::kafka::{acl, doctor};
 use proto::print::report::Report;
 use std::path::Path;
@@ -42,13 +43,32 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
             ),
         }
     }
-    if let Some(config) = report.require("config", kfs_client::connect::load_config(&args.access.options()), FIX_CONFIG)
-    {
+    if let Some((config, password)) = settings(&args.access, &mut report) {
+        for file in config.exposed_files() {
+            let problem = format!("other users can read the Kafka password in {}", shown(file));
+            report.warning("config", problem, format!("run `chmod 600 {}`", quoted(file)));
+        }
         disks(&config, &mut report);
-        cluster(&config, &mut report);
+        cluster(&config, password, &mut report);
     }
     synced_folders(&mut report);
     Ok(report.finish(args.json)?)
+}
+
+/// Without connection flags, a login that has just failed takes precedence. Also returns its invitation's password.
+fn settings(access: &Access, report: &mut Report) -> Option<(Config, Option<String>)> {
+    let is_bare = Access { timeout: None, ..access.clone() }.options() == Options::default();
+    let Some(failed) = is_bare.then(|| Attempt::last_failed(access.timeout)).flatten() else {
+        return Some((report.require("config", load_config(&access.options()), FIX_CONFIG)?, None));
+    };
+    report.warning(
+        "config",
+        "examining the `kfs login` that has just failed",
+        "to examine a saved login, add --user NAME",
+    );
+    let Settings { config, invitation, .. } = report.require("config", failed, FIX_CONFIG)?;
+    let password = invitation.and_then(|invitation| invitation.password).filter(|_| config.password_file.is_none());
+    Some((config, password))
 }
 
 fn synced_folders(report: &mut Report) {
@@ -100,13 +120,23 @@ fn disk(dir: &Path, option: &str, reserve_bytes: u64, max_bytes: u64, report: &m
     }
 }
 
-fn cluster(config: &Config, report: &mut Report) {
-    let login = Login::from_config(config);
-    // A credential can name the brokers.
-    let kafka = login.as_ref().map_or_else(|_| config.kafka_settings(), |login| Ok(login.kafka.clone()));
-    let kafka = report.require("config", kafka, FIX_CONFIG);
+fn cluster(config: &Config, password: Option<String>, report: &mut Report) {
+    let read_login = || match &password {
+        Some(password) => Login::with_secret(config, user_of(config)?, Secret::Password(password.clone().into())),
+        None => Login::from_config(config),
+    };
+    // A credential can name the brokers. A prompt waits until Kafka works.
+    let login = (config.credential.is_some() || config.password_file.is_some()).then(read_login);
+    let kafka = match &login {
+        Some(Ok(login)) => Ok(login.kafka.clone()),
+        _ => config.kafka_settings().map(|kafka| kafka.with_client_name("kfs-cli")),
+    };
+    let kafka = report.require("config", kafka, "run `kfs login` with your invitation, or give --brokers");
     let kafka_works = kafka.is_some_and(|kafka| doctor::examine(&kafka, acl::Role::Client, report));
-    let Some(login) = report.require("credential", login, FIX_CREDENTIAL).filter(|_| kafka_works) else {
+    let login = login.or_else(|| kafka_works.then(read_login));
+    let Some(login) =
+        login.and_then(|login| report.require("credential", login, FIX_CREDENTIAL)).filter(|_| kafka_works)
+    else {
         return report.skip("server", "fix the problems above first");
     };
     let user = login.user.clone();

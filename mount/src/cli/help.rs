@@ -6,7 +6,7 @@ use clap::{Arg, Command};
 use kfs_client::connect::Access;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Get started", &["dev", "login", "doctor"]),
+    ("Get started", &["dev", "login", "autostart", "doctor"]),
     ("Browse and organize", &["ls", "find", "cat", "stat", "du", "df", "mkdir", "cp", "mv", "rm"]),
     ("Transfer files", &["put", "get", "compare", "sync", "watch", "shell"]),
     ("Go back in time", &["versions", "diff", "restore", "undelete", "snapshot", "history"]),
@@ -18,7 +18,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
 /// A command shows the lines that start with its name.
 const EXAMPLES: &str = r#"
 kfs dev trial
+kfs login alice.kfs
 kfs login alice@kafka1:9092
+kfs autostart mount /mnt/files
+kfs autostart sync ~/Documents --init /docs
 kfs doctor --brokers kafka1:9092
 kfs ls -lh /photos
 kfs ls --deleted /docs
@@ -111,7 +114,7 @@ fn overview(kfs: &Command) -> String {
         for command in names.iter().filter_map(|name| kfs.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             let summary = about.split(". ").next().unwrap_or_default();
-            text += &format!("  {literal}{:9}{literal:#} {summary}\n", command.get_name());
+            text += &format!("  {literal}{:10}{literal:#} {summary}\n", command.get_name());
         }
     }
     text += &format!("\n{header}Options:{header:#}\n");

@@ -4,12 +4,11 @@ use crate::program::journal_dir;
 use kfs_client::connect::logins_dir;
 use kfs_engines::transfer::STANDARD;
 use kfs_engines::transfer::own_files::{Kind, OwnFiles};
-use proto::config::Config;
+use proto::config::{Config, SECRET_PROPERTIES};
 use std::path::{Path, PathBuf};
 
-/// The ends of the Kafka properties that name a secret file, and of those whose value is a secret.
+/// The ends of the Kafka properties that name a secret file.
 const FILE_PROPERTIES: [&str; 5] = ["key.location", "keystore.location", "keytab", "key.file", "assertion.file"];
-const SECRET_PROPERTIES: [&str; 4] = ["password", "passphrase", "secret", "key.pem"];
 
 /// Lists the secret files and the state directory. `config` is `None` if the command has no login of its own.
 pub(super) fn list(config: Option<&Config>) -> OwnFiles {

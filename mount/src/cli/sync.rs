@@ -111,6 +111,11 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
     sync(args, None)
 }
 
+/// `kfs sync DIR --init REMOTE --once`.
+pub(super) fn pair(dir: PathBuf, remote: OsString) -> Result<()> {
+    sync(&SyncArgs { dir, init: Some(remote), once: true, ..SyncArgs::default() }, None)
+}
+
 /// `kfs flush` for a folder whose sync is not running.
 pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
     let _turn = Turn::wait(&dir, Some(deadline))?;

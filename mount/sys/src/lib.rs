@@ -109,7 +109,7 @@ pub mod systemd;
 pub mod text;
 pub mod umount;
 pub mod users_of;
-mod utab;
+pub mod utab;
 pub mod warm;
 pub mod worker;
 

@@ -55,7 +55,8 @@ fn key(source: &OsStr, dir: &Path) -> Vec<u8> {
     key
 }
 
-fn escape(text: &OsStr, out: &mut Vec<u8>) {
+/// Escapes a field of utab or fstab.
+pub fn escape(text: &OsStr, out: &mut Vec<u8>) {
     for byte in text.as_bytes() {
         match byte {
             b' ' | b'\t' | b'\n' | b'\\' => out.extend_from_slice(format!("\\{byte:03o}").as_bytes()),

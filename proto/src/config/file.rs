@@ -3,6 +3,7 @@
 use super::{ConfigError, Options, SERVER_METRICS, java, value};
 use crate::log::kafka::policy::TopicOption;
 use crate::log::kafka::{self, properties};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -89,6 +90,22 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
         }
     }
     Ok(options)
+}
+
+/// The text of a configuration file with these Kafka properties.
+pub fn kafka_table(properties: &BTreeMap<String, String>) -> String {
+    let entries = properties.iter().filter_map(|(key, value)| Some((written_name(key)?, value)));
+    format!("[kafka]\n{}", toml::to_string(&BTreeMap::from_iter(entries)).expect("strings serialize"))
+}
+
+/// A property's key in `[kafka]`. `None` for one that carries a setting of another table.
+pub(super) fn written_name(property: &str) -> Option<&str> {
+    match property {
+        properties::TOKEN_COMMAND => Some("token_command"),
+        properties::CONNECTION_LIMIT => Some("max_connections"),
+        kafka::msk::OPTIONS => Some("sasl.jaas.config"),
+        _ => Some(property).filter(|property| !property.starts_with("kfs.")),
+    }
 }
 
 struct Document<'a> {

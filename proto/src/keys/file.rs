@@ -50,21 +50,7 @@ pub(crate) struct Fields {
 impl SecretFile {
     /// Creates the file and syncs it to disk. Values must be single lines.
     pub fn write(&self, path: &Path, fields: &[(&str, &str)]) -> Result<(), KeyFileError> {
-        let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
-        let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                return Err(KeyFileError::Exists { path: path.to_owned() });
-            }
-            other => other.map_err(|e| io("create", e))?,
-        };
-        let written = file.write_all(self.text(fields).as_bytes()).and_then(|()| file.sync_all());
-        if let Err(error) = written {
-            // A partial file could be mistaken for a key, and would block the next attempt.
-            let _ = std::fs::remove_file(path);
-            return Err(io("write", error));
-        }
-        let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(parent).and_then(|d| d.sync_all()).map_err(|e| io("sync", e))
+        create_secret_file(path, &self.text(fields))
     }
 
     /// Reads a file that only its owner can read.
@@ -121,6 +107,24 @@ impl SecretFile {
     fn malformed(&self, path: &Path, reason: String) -> KeyFileError {
         KeyFileError::Format { path: path.to_owned(), title: self.title, reason }
     }
+}
+
+pub(crate) fn create_secret_file(path: &Path, text: &str) -> Result<(), KeyFileError> {
+    let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
+    let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            return Err(KeyFileError::Exists { path: path.to_owned() });
+        }
+        other => other.map_err(|e| io("create", e))?,
+    };
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    if let Err(error) = written {
+        // A partial file could be mistaken for a key, and would block the next attempt.
+        let _ = std::fs::remove_file(path);
+        return Err(io("write", error));
+    }
+    let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(parent).and_then(|d| d.sync_all()).map_err(|e| io("sync", e))
 }
 
 /// Kubernetes gives a pod's `fsGroup` access to all files of its volumes at each start, so `chmod` does not last.

@@ -7,12 +7,16 @@
 //! Trying that is safe: the login reveals no secret, and only the server that registered the device can complete it.
 
 mod damage;
+mod invited;
+
+pub use invited::replace_private;
 
 use super::{Access, Login};
 use crate::{ConnectError, try_login};
 use anyhow::Context;
 use kfs_sys::text::shown;
 use proto::config::{Config, Options};
+use proto::log::kafka::KafkaSettings;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal, Write};
@@ -36,7 +40,7 @@ pub fn load_config(options: &Options) -> anyhow::Result<Config> {
     if !has_secret(&config) {
         SavedLogin::recognise_address(options, &config);
     }
-    complete_config(options, config)
+    SavedLogin::with_invited_settings(options, complete_config(options, config)?)
 }
 
 /// [`load_config`] for a process that will fork, and so cannot connect yet.
@@ -49,7 +53,7 @@ pub fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
     {
         if config.brokers == Some(login.default_brokers().replace(' ', "")) {
             damage::check_choice(config.user.as_deref(), Some(&login))?;
-            return Ok(Config::load(&login.complete(options, &config))?);
+            return SavedLogin::with_invited_settings(options, Config::load(&login.complete(options, &config))?);
         }
         if !io::stdin().is_terminal() {
             damage::check_choice(config.user.as_deref(), Some(&login))?;
@@ -57,7 +61,7 @@ pub fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
             return Ok(login.at_new_address(&config));
         }
     }
-    complete_config(options, config)
+    SavedLogin::with_invited_settings(options, complete_config(options, config)?)
 }
 
 fn complete_config(options: &Options, config: Config) -> anyhow::Result<Config> {
@@ -119,7 +123,7 @@ impl SavedLogin {
         let mut known = SavedLogin::of_cluster(options, config);
         let is_configured = options.brokers.is_none() && std::env::var_os("KFS_BROKERS").is_none();
         known.retain(|login| {
-            let has_same_config = login.config.as_ref() == config.files.last().filter(|_| names_config(options));
+            let has_same_config = login.config.as_ref() == config.files.first().filter(|_| names_config(options));
             login.prefix == prefix
                 && (overlap(&login.brokers, &brokers) || has_moved || is_configured && has_same_config)
         });
@@ -154,7 +158,8 @@ impl SavedLogin {
         };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
-        let config = if names_config(options) { config.files.last().cloned() } else { earlier_file(known, Some(user)) };
+        let config =
+            if names_config(options) { config.files.first().cloned() } else { earlier_file(known, Some(user)) };
         Ok(SavedLogin {
             user: user.to_owned(),
             brokers,
@@ -189,7 +194,7 @@ impl SavedLogin {
         let login = SavedLogin::of_cluster(options, &config).into_iter().rfind(|login| login.is_for_user(&config));
         damage::check_choice(config.user.as_deref(), login.as_ref())?;
         let Some(login) = login else { return Ok(None) };
-        let config = Config::load(&login.complete(options, &config))?;
+        let config = SavedLogin::with_invited_settings(options, Config::load(&login.complete(options, &config))?)?;
         Ok(Some((login, config)))
     }
 
@@ -243,12 +248,12 @@ impl SavedLogin {
     }
 
     /// Makes a password login save the cluster's brokers here, as every use of the credential does.
-    pub fn with_broker_cache(&self, login: Login) -> Login {
-        Login { kafka: login.kafka.with_broker_cache(&self.dir.join(BROKER_CACHE)), ..login }
+    pub fn with_broker_cache(&self, kafka: KafkaSettings) -> KafkaSettings {
+        kafka.with_broker_cache(&self.dir.join(BROKER_CACHE))
     }
 
     /// Makes this the most recent login.
-    pub fn save(&self) -> anyhow::Result<()> {
+    fn save(&self) -> anyhow::Result<()> {
         self.save_as_of(SystemTime::now())
     }
 

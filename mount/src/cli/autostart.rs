@@ -1,0 +1,52 @@
+//! `kfs autostart`: prepares a mount at boot or a sync at login, and prints what it has written.
+
+mod fstab;
+mod user_unit;
+
+use anyhow::{Context, Result, ensure};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+#[derive(clap::Subcommand)]
+pub(super) enum Command {
+    /// Mount DIR now and at every boot, through /etc/fstab. Run it with sudo.
+    Mount {
+        /// The mountpoint. It is created if it is missing.
+        dir: PathBuf,
+        /// Further mount options, such as cache_dir=/var/cache/kfs.
+        #[arg(short = 'o', long, value_name = "OPTIONS")]
+        options: Option<String>,
+        /// Use the saved login of this kfs user [default: the most recent one].
+        #[arg(long)]
+        user: Option<String>,
+    },
+    /// Sync DIR now and at every login, through a systemd user unit.
+    Sync {
+        /// The local folder.
+        dir: PathBuf,
+        /// First pair DIR with this remote directory, as `kfs sync --init` does.
+        #[arg(long, value_name = "REMOTE")]
+        init: Option<OsString>,
+    },
+}
+
+pub(super) fn run(command: &Command) -> Result<()> {
+    match command {
+        Command::Mount { dir, options, user } => fstab::add(dir, options.as_deref(), user.clone()),
+        Command::Sync { dir, init } => {
+            if let Some(remote) = init {
+                super::sync::pair(dir.clone(), remote.clone())?;
+            }
+            user_unit::add(dir)
+        }
+    }
+}
+
+/// Returns the program's output. Its errors go to stderr.
+fn call(command: &mut std::process::Command) -> Result<String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = command.stderr(Stdio::inherit()).output().with_context(|| format!("cannot run {program}"))?;
+    ensure!(output.status.success(), "{program} has failed");
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+}

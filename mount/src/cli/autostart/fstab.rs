@@ -1,0 +1,121 @@
+//! Adds a mount to `/etc/fstab`, with root's own copy of a saved login: a home directory may be missing at boot.
+//!
+//! The line is written last, after the mount has worked and its top directory is private.
+
+use super::call;
+use anyhow::{Context, Result, ensure};
+use kfs_client::connect::{SavedLogin, replace_private};
+use kfs_sys::text::{quoted, shown};
+use kfs_sys::{mountinfo, utab};
+use proto::config::{Options, kafka_table};
+use proto::outln;
+use std::fs::{self, File, Permissions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const FSTAB: &str = "/etc/fstab";
+
+pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can mount at boot; repeat the command with sudo");
+    ensure!(Path::new("/sbin/mount.kfs").exists(), "/sbin/mount.kfs is missing; run the installer of kfs with sudo");
+    let owner = adopt_sudo_account()?;
+    let found = SavedLogin::find(&Options { user, ..Options::default() })?;
+    let (saved, config) = found.context("no login is saved; run `kfs login` with your invitation first")?;
+    // An existing mount or automount is not touched, because it may hang.
+    let mounts = mountinfo::read()?;
+    let (dir, mounted) = match mountinfo::resolve(dir, &mounts) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            fs::create_dir_all(dir).and_then(|()| mountinfo::resolve(dir, &mounts))
+        }
+        found => found,
+    }
+    .with_context(|| format!("cannot create {}", shown(dir)))?;
+
+    let name = format!("/etc/kfs/{}-{:.8}", saved.user, blake3::hash(dir.as_os_str().as_bytes()).to_hex());
+    let (credential, settings) = (format!("{name}.cred"), format!("{name}.toml"));
+    let source = format!("{}@{}", saved.user, config.brokers()?.replace(' ', ""));
+    let mut options =
+        format!("_netdev,nosuid,nodev,allow_other,share_dirs,{owner}credential={credential},config={settings}");
+    options.extend(extra.map(|extra| format!(",{extra}")));
+    let has_systemd = Path::new("/run/systemd/system").is_dir();
+    // The machine must boot although Kafka is down.
+    let at_boot = format!("{options},{}", if has_systemd { "noauto,x-systemd.automount" } else { "bg" });
+    let mut line = Vec::new();
+    for field in [source.as_ref(), dir.as_os_str(), "kfs".as_ref(), at_boot.as_ref()] {
+        utab::escape(field, &mut line);
+        line.push(b' ');
+    }
+    line.extend(b"0 0");
+
+    let mut fstab =
+        File::options().read(true).append(true).create(true).open(FSTAB).context("cannot open /etc/fstab")?;
+    let table = fs::read(FSTAB)?;
+    let existing = table.split(|byte| *byte == b'\n').find(|entry| mountpoint(entry).as_ref() == Some(&dir));
+    ensure!(
+        existing.is_none_or(|entry| entry == line),
+        "{FSTAB} has another line for {}; remove it first",
+        shown(&dir)
+    );
+    ensure!(existing.is_some() || mounted.is_none(), "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
+
+    let text = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
+    fs::create_dir_all("/etc/kfs")?;
+    for (file, content) in [(&credential, fs::read(saved.credential())?), (&settings, text.into_bytes())] {
+        replace_private(file.as_ref(), &content).with_context(|| format!("cannot write {file}"))?;
+    }
+    if existing.is_some() {
+        return Ok(outln!("updated {credential} and {settings}; {FSTAB} already mounts {}", shown(&dir))?);
+    }
+    mount_privately(&source, &dir, &options).inspect_err(|_| drop([&credential, &settings].map(fs::remove_file)))?;
+    let separator = if table.is_empty() || table.ends_with(b"\n") { "" } else { "\n" };
+    let written = fstab.write_all(&[separator.as_bytes(), &line, b"\n"].concat()).and_then(|()| fstab.sync_all());
+    written.context("cannot write /etc/fstab")?;
+    if has_systemd {
+        call(Command::new("systemctl").arg("daemon-reload"))?;
+    }
+    outln!("wrote {credential} and {settings}")?;
+    outln!("mounted {}; its mode 700 keeps other local users out", shown(&dir))?;
+    Ok(outln!("added to {FSTAB}:\n{}", kfs_sys::text::printable(&line))?)
+}
+
+/// Selects the saved logins of the account that ran sudo, if it has any. Returns the options that make it the owner.
+fn adopt_sudo_account() -> Result<String> {
+    let Some(uid) = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse::<u32>().ok()) else {
+        return Ok(String::new());
+    };
+    let entry = call(Command::new("getent").args(["passwd", &uid.to_string()]))?;
+    let [_, _, _, gid, _, home, ..] = Vec::from_iter(entry.split(':'))[..] else {
+        anyhow::bail!("no account has the uid {uid}")
+    };
+    if Path::new(home).join(".config/kfs/logins").is_dir() {
+        // SAFETY: this is the only thread so far.
+        unsafe { std::env::set_var("HOME", home) };
+    }
+    Ok(format!("uid={uid},gid={gid},"))
+}
+
+fn mount_privately(source: &str, dir: &Path, options: &str) -> Result<()> {
+    let mut mount = Command::new("mount");
+    mount.env_remove("HOME").args(["-t", "kfs", "-o", options, source]).arg(dir);
+    // The mount's daemon would keep a pipe open.
+    ensure!(
+        mount.status().context("cannot run mount")?.success(),
+        "cannot mount {}, so {FSTAB} is unchanged",
+        shown(dir)
+    );
+    if dir.metadata().is_ok_and(|found| found.mode() & 0o077 == 0) {
+        return Ok(());
+    }
+    let result = fs::set_permissions(dir, Permissions::from_mode(0o700));
+    let result = result.inspect_err(|_| drop(call(Command::new("umount").arg(dir))));
+    result.with_context(|| format!("cannot keep other local users out of {}; omit read-only options", shown(dir)))
+}
+
+fn mountpoint(entry: &[u8]) -> Option<PathBuf> {
+    let mut fields = entry.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    fields.next().filter(|source| !source.starts_with(b"#"))?;
+    Some(mountinfo::unescape(fields.next()?).into())
+}

@@ -1,0 +1,66 @@
+//! `kfs-server user invite`, and the advice that follows a new user.
+
+use super::{Cluster, backup, connected};
+use anyhow::ensure;
+use proto::config::invitation::Invitation;
+use proto::errln;
+use proto::log::kafka::KafkaSettings;
+use proto::message::UserName;
+use std::path::{Path, PathBuf};
+use zeroize::Zeroizing;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The user's name.
+    name: String,
+    /// The file to write [default: NAME.kfs].
+    #[arg(long, value_name = "FILE")]
+    invite: Option<PathBuf>,
+    /// The clients' brokers and Kafka settings, as a configuration file or Java properties.
+    #[arg(long, value_name = "FILE")]
+    client_config: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    let setting = args.cluster.setting()?;
+    let name = UserName::new(&args.name)?;
+    let invitation = Invitation::new(&name, &setting.kafka, args.client_config.as_deref())?;
+    let users = connected(&setting, async |mut admin| Ok(admin.user_list().await?))?;
+    ensure!(users.iter().any(|user| user.name == name), "there is no user {name}; add one with `user add --invite`");
+    let file = args.invite.clone().unwrap_or_else(|| format!("{name}.kfs").into());
+    invitation.write(&file)?;
+    print_next_step(&name, Some(&file), &setting.kafka);
+    Ok(())
+}
+
+pub fn random_password() -> Zeroizing<Vec<u8>> {
+    Zeroizing::new(format!("{:032x}", u128::from_le_bytes(proto::random::random())).into_bytes())
+}
+
+pub fn print_next_step(name: &UserName, invitation: Option<&Path>, kafka: &KafkaSettings) {
+    if let Some(file) = invitation {
+        let copy = shell_word(&file.file_name().unwrap_or_default().to_string_lossy());
+        return errln!("send {} to {name} privately; next, on the user's machine: kfs login {copy}", file.display());
+    }
+    errln!("next, on the user's machine: {}", login_command(name, kafka));
+    if kafka.properties.contains_key("security.protocol") {
+        errln!(
+            "that needs Kafka's settings; `kfs-server user invite {name} --client-config FILE` packs them in a file"
+        );
+    }
+}
+
+fn login_command(name: &UserName, kafka: &KafkaSettings) -> String {
+    let address = shell_word(&format!("{name}@{}", kafka.brokers.replace(' ', "")));
+    match kafka.prefix.as_str() {
+        "kfs" => format!("kfs login {address}"),
+        prefix => format!("kfs login {address} --prefix={prefix}"),
+    }
+}
+
+fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "@:,._-".contains(c));
+    if is_plain { text.to_owned() } else { backup::shell_word(Path::new(text)) }
+}
