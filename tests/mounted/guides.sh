@@ -45,15 +45,17 @@ log_in() {
 test_server_guide() {
     unset KFS_CONFIG
     rm -rf /etc/kfs/* /etc/kfs-server
+    # The installer and the Kafka team provide these.
+    mkdir /etc/kfs-server
+    echo '[kafka]' >clients.toml
     local server=(--config /etc/kfs-server/config.toml)
-    open_page server/docs/setup.md
+    open_page server/docs/setup.md -e '/^kfs-server user add/s/$/ --credential alice.cred/'
     local setup=$page
     guide '' systemd
     [[ -s kfs-recovery.key && -s alice.cred ]]
-    grep User:alice kfs-topics.sh
+    grep User:kfs-client kfs-topics.sh
 
     mkdir photos && echo picture >photos/a.jpg
-    [[ -e alice.kfs ]] || kfs-server user invite alice "${server[@]}"
     open_page mount/docs/first-files.md
     guide
     cmp {photos,saved}/a.jpg
