@@ -45,7 +45,7 @@ write_tree() {
 # write_manual DIR copies the whole manual, in the repository's layout. A link to a file that it lacks becomes plain text.
 write_manual() {
     mkdir -p "$1"
-    cp -r --parents -t "$1" README.md mount/docs server/docs proto/{README,SECURITY,GLOSSARY}.md \
+    cp -r --parents -t "$1" README.md .github/CHANGELOG.md mount/docs server/docs proto/{README,SECURITY,GLOSSARY}.md \
         packaging/{README.md,kfs-alerts.yml,kfs-sync@.service} tests/{BENCHMARKS.md,ratios.svg} mount/examples
     find "$1" -name '*.md' -exec perl -0pi -e '
         my $dir = $ARGV =~ s,[^/]*$,,r;

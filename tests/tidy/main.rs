@@ -168,6 +168,22 @@ fn the_readme_lists_every_page_of_the_manual_and_the_guides_are_short() {
     );
 }
 
+#[test]
+fn the_pages_for_contributors_are_short() {
+    let words = |page: &str| text(page).unwrap_or_default().split_whitespace().count();
+    for (page, limit) in [(".github/DESIGN.md", 1500), (".github/CONTRIBUTING.md", 600)] {
+        assert!(words(page) < limit, "{page} has {limit} words or more");
+    }
+}
+
+#[test]
+fn the_files_that_the_page_on_contributing_names_exist() {
+    let page = text(".github/CONTRIBUTING.md").expect("the page is UTF-8");
+    let is_path = |span: &&str| ["mount/", "proto/", "server/"].iter().any(|directory| span.starts_with(directory));
+    let missing = page.split('`').filter(is_path).filter(|path| !top().join(path).exists());
+    assert_none("has moved; update CONTRIBUTING.md", missing.map(str::to_owned).collect());
+}
+
 /// The components of `mount/fs/src`, and the components that each may use besides `context`.
 const COMPONENTS: [(&str, &[&str]); 9] = [
     ("context", &[]),
