@@ -1,17 +1,22 @@
 //! Reads a local file for its upload, and tells afterwards whether the blocks are one version of it.
 
-use crate::transfer::extents::{checksum, is_zero, skip_hole};
+use crate::transfer::extents::{is_zero, skip_hole};
 use crate::transfer::upload::Block;
 use crate::transfer::{age_of, mtime_of, read_chunk};
 use proto::chunk::CHUNK_BYTES;
 use std::fs::{File, Metadata};
+use std::hash::BuildHasher;
 use std::io::{self, Read, Seek};
 use std::os::unix::fs::MetadataExt;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// For this long after a change, another may leave the times as they are: they are coarse, and a memory map sets them
 /// only once per write-back.
 const UNSETTLED: Duration = Duration::from_secs(60);
+
+/// Several times faster than BLAKE3. The seed is random, because a block that contains it can hide an edit.
+static CHECKSUM: LazyLock<foldhash::quality::RandomState> = LazyLock::new(Default::default);
 
 pub struct Blocks<'a> {
     file: &'a File,
@@ -48,12 +53,12 @@ impl<'a> Blocks<'a> {
         }
         // Zeros and holes must give the same digest.
         if !is_zero(&plain) {
-            self.hasher.update(&checksum(&plain)).update(&self.offset.to_le_bytes());
+            self.hasher.update(&CHECKSUM.hash_one(&plain).to_le_bytes()).update(&self.offset.to_le_bytes());
         }
         Ok(Some(Block::Data(plain)))
     }
 
-    /// Identifies the bytes that were read.
+    /// Identifies the bytes that were read, within this process.
     pub fn digest(&self) -> blake3::Hash {
         self.hasher.clone().update(&self.offset.to_le_bytes()).finalize()
     }
@@ -101,5 +106,17 @@ mod tests {
         assert_eq!(read_during(|file| file.write_all_at(b"other", 0)).await, None);
         assert_eq!(read_during(|file| file.write_all_at(&vec![2; SIZE as usize + 1], 0)).await, None);
         assert_eq!(read_during(|file| file.set_len(CHUNK_BYTES as u64)).await, None);
+    }
+
+    #[tokio::test]
+    async fn the_public_seed_of_the_checksum_hides_no_edit() {
+        let file = tempfile::tempfile().unwrap();
+        let seeds = 0xc0ac_29b7_c97c_50dd_u64.to_ne_bytes().repeat(CHUNK_BYTES / 8);
+        file.write_all_at(&seeds, 0).unwrap();
+        let opened = file.metadata().unwrap();
+        let mut blocks = Blocks::new(&file, &opened);
+        while blocks.read().unwrap().is_some() {}
+        file.write_all_at(b"an edit", 672).unwrap();
+        assert!(!blocks.are_current().await.unwrap());
     }
 }
