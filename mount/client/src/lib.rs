@@ -379,6 +379,12 @@ impl Client {
         }
     }
 
+    /// [`Self::prepare_transfer`] for a writer that knows no size in advance: a large write queues many chunks at once.
+    #[doc(hidden)]
+    pub fn prepare_queued_uploads(&self) {
+        self.prepare_transfer(proto::log::Topic::Chunks, self.inner.uploader.bytes_in_flight());
+    }
+
     /// How many concurrent chunk uploads fill the link, from 2 to [`UPLOADS_MOST`].
     pub fn uploads_at_once(&self) -> usize {
         self.inner.uploader.uploads_at_once()

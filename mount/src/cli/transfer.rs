@@ -130,7 +130,7 @@ pub(super) async fn download(
 impl Flags {
     /// The size of the named files, unless a flag may skip or slow down their upload.
     fn certain_upload_bytes(&self, sources: &[OsString]) -> u64 {
-        if self.update || self.copy.dry_run || self.bwlimit != Rate::default() {
+        if self.update || self.copy.no_clobber || self.copy.dry_run || self.bwlimit != Rate::default() {
             return 0;
         }
         let files = sources.iter().filter_map(|source| Path::new(source).symlink_metadata().ok());

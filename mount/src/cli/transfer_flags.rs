@@ -41,7 +41,7 @@ pub(super) struct CopyFlags {
     preserve: bool,
     /// Skip files that exist at the target. This is no dry run.
     #[arg(short, long)]
-    no_clobber: bool,
+    pub no_clobber: bool,
     /// Skip files whose target was modified later than the source.
     #[arg(long)]
     keep_newer: bool,

@@ -80,8 +80,6 @@ impl Uploader {
             copy_space.await;
             self.reserve(content.sealed.len() as u64).await?
         };
-        // A mount knows no size in advance, but a large write queues many chunks at once.
-        self.context.config.log.prepare_transfer(Topic::Chunks, self.bytes_in_flight());
         let name = self.append(reserved, content.sealed.clone(), content.hash).await?;
         if let Some(journal) = &self.journal
             && journal.keep(&name, &content.sealed)

@@ -92,6 +92,7 @@ impl Writer {
             let Some((seq, sealed, slot)) = sealing.pop_front() else { continue };
             let sealed = sealed.await.inspect(|sealed| self.context.keep_for_offline(sealed.hash, &sealed.sealed));
             let (writer, file) = (self.clone(), file.clone());
+            self.context.client().prepare_queued_uploads();
             // Uploads queue for window space in batch order.
             drop(start(async move {
                 let stage = match sealed {

@@ -103,7 +103,8 @@ impl Growth {
     /// Skips the measurements, and wants the connections of an earlier finding at once.
     pub fn resume(&mut self, known: Finding) {
         let may_grow = self.now >= self.not_before.max(self.large_buffers_until);
-        if may_grow && known.extra > self.extra && known.single_rate >= MIN_RATE {
+        // A single extra connection never leads to more, so measuring again is better.
+        if may_grow && known.extra > self.extra.max(1) && known.single_rate >= MIN_RATE {
             self.single_rate = known.single_rate;
             self.set_extra(known.extra.min(MAX_CONNECTIONS - 1));
         }
@@ -296,6 +297,13 @@ mod tests {
             growth.resume(finding(link_rate));
             assert_eq!(steps(transfer(&mut growth, 30, 50, DEFAULT_BUFFER, link_rate)), [extra]);
         }
+    }
+
+    #[test]
+    fn a_finding_of_one_connection_does_not_stop_growth() {
+        let mut growth = Growth::new(0);
+        growth.resume(Finding { extra: 1, ..finding(1e9) });
+        assert_eq!(steps(transfer(&mut growth, 5, 50, DEFAULT_BUFFER, 1e9)), [0, 3, 15]);
     }
 
     #[test]

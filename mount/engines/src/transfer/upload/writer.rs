@@ -293,8 +293,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// How many chunks may be in flight. They get at most half of the session's window and the unreferenced chunks a
-    /// quarter, so that no chunk waits for a later one.
+    /// How many chunks may be in flight. They get at most half of the session's window and the unreferenced chunks less
+    /// than that, so that no chunk waits for a later one.
     fn window(&self) -> usize {
         let client = &self.requests.client;
         self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 2 / CHUNK_BYTES))
