@@ -55,7 +55,7 @@ enum Stored {
     Local(Box<Metadata>),
     /// `share` is the escaped path of the share that it links to.
     Remote {
-        tree: Tree,
+        tree: Box<Tree>,
         attr: Box<Attr>,
         delete: Delete,
         share: Option<String>,
@@ -210,7 +210,10 @@ impl Mirror {
                     let is_excluded_share = stored.share().is_some()
                         && (run.options.excludes(&dir.scope.top, &source, true)
                             || run.options.filter.is_some_and(Filter::picks_files));
-                    (is_excluded_share || self.sources.borrow().contains(&attr.ino), Some((tree.clone(), attr.ino)))
+                    (
+                        is_excluded_share || self.sources.borrow().contains(&attr.ino),
+                        Some((Tree::clone(tree), attr.ino)),
+                    )
                 }
             };
             let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
@@ -252,7 +255,7 @@ impl Dir {
             let (dir, file_name) = (*dir, OsStr::from_bytes(name.as_bytes()).to_owned());
             let delete =
                 if attr.kind == FileKind::Dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-            Ok((file_name, Stored::Remote { tree: tree.clone(), attr: Box::new(attr), delete, share }))
+            Ok((file_name, Stored::Remote { tree: Box::new(tree.clone()), attr: Box::new(attr), delete, share }))
         };
         pipeline(tree.entries(*dir).await?.into_iter().map(&stored)).await
     }
