@@ -44,10 +44,17 @@ fn beside_dev(choose: impl FnOnce(&str) -> String) -> String {
     finished.text()
 }
 
+fn file_name(path: &str) -> String {
+    path.rsplit('/').next().unwrap().to_owned()
+}
+
 #[test]
 fn the_first_example_works_with_only_kfs_dev() {
     let output = beside_dev(|_| code_lines("## Try it\n", "sh").join("\n") + "\ntest ! -L team");
-    assert!(output.ends_with("\nhello\nworld\n"), "{output}");
+    // Times and keys are in parentheses, and the user's name varies too.
+    let stable = |line: &str| Vec::from_iter(line.split(" (").take(1).flat_map(str::split_whitespace).map(file_name));
+    let shown = code_lines("## Try it\n", "text");
+    assert_eq!(Vec::from_iter(output.lines().map(stable)), Vec::from_iter(shown.into_iter().map(stable)));
 }
 
 #[test]
