@@ -128,7 +128,7 @@ enum Command {
     /// Run it on one server and start that. On every other server, run it with --join, and then `bootstrap`. Passwords
     /// and devices keep working, so have them renewed too. If the command is interrupted, run it again.
     Rekey(rekey::Args),
-    /// Replace this data directory's state with a snapshot of a running server.
+    /// Replace this data directory's state with a copy from a running server.
     ///
     /// Use it for a server that is new (`init --join`), damaged, or too far behind to catch up from the log. Intact
     /// local content is kept, so running it again resumes an interrupted transfer.
@@ -314,22 +314,22 @@ const BROKERS_HINT: &str = "add --brokers HOST:PORT, unless the configuration fi
 #[derive(Args)]
 struct Cluster {
     /// Kafka, as HOST:PORT[,HOST:PORT...]. [env: KFS_BROKERS]
-    #[arg(long, value_parser = checked(check_brokers))]
+    #[arg(long, help_heading = "Connection", value_parser = checked(check_brokers))]
     brokers: Option<String>,
     /// The data directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, help_heading = "Connection", value_name = "DIR")]
     data: Option<PathBuf>,
     /// Read this file instead of /etc/kfs/config.toml and ~/.config/kfs/config.toml.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, help_heading = "Connection", value_name = "FILE")]
     config: Option<PathBuf>,
     /// The topics are named PREFIX.requests and so on. Default: kfs.
-    #[arg(long, value_parser = checked(check_prefix))]
+    #[arg(long, help_heading = "Connection", value_parser = checked(check_prefix))]
     prefix: Option<String>,
     /// The cluster key, if it is not in the data directory.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, help_heading = "Connection", value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// How long to wait for Kafka and for a server, such as 30s or 2m.
-    #[arg(long, value_parser = parse_duration)]
+    #[arg(long, help_heading = "Connection", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
 

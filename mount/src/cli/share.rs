@@ -33,6 +33,7 @@ pub(super) enum Command {
         delete: bool,
         /// The shared folder.
         path: OsString,
+        /// The member to remove.
         #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present = "delete")]
         member: Option<UserName>,
     },
@@ -94,6 +95,7 @@ pub(super) struct ShareArgs {
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
     path: OsString,
+    /// The user who gets access.
     #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept", "adopt"])]
     member: Option<UserName>,
 }

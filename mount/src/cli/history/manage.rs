@@ -86,6 +86,7 @@ pub enum SnapshotCommand {
         /// Keep an earlier state instead of the current one.
         #[arg(long, value_name = "WHEN")]
         at: Option<Moment>,
+        /// The snapshot's name, for use with --at.
         #[arg(value_parser = when::snapshot_name)]
         name: String,
     },
@@ -104,6 +105,7 @@ pub enum SnapshotCommand {
         /// Do not ask on a terminal before versions that only snapshots keep are erased.
         #[arg(short, long)]
         yes: bool,
+        /// The snapshot to delete.
         name: String,
     },
 }
