@@ -5,6 +5,7 @@ import errno
 import io
 import os
 import posixpath
+import stat
 import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -35,6 +36,7 @@ Path = str | os.PathLike[str]
 When = str | datetime
 _Transfer = Callable[[str, str, Callback], None]
 _BLOCK_BYTES = 4 << 20
+_HOLE_BYTES = 512 << 10
 #: The owner must be able to fill the copy of a directory.
 _OWNER_BITS = 0o700
 #: fsspec defines these for every filesystem. They have no effect here.
@@ -311,7 +313,8 @@ class KfsFileSystem(AbstractFileSystem):
         with source, output as target:
             callback.set_size(source.size)
             source.read_ahead_to_end()
-            _copy(source, target, callback)
+            is_new_file = outfile is None and stat.S_ISREG(os.fstat(target.fileno()).st_mode)
+            (_copy_sparse if is_new_file else _copy)(source, target, callback)
 
     def get(
         self,
@@ -557,6 +560,19 @@ def _copy(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:
     while block := source.read(_BLOCK_BYTES):
         target.write(block)
         callback.relative_update(len(block))
+
+
+def _copy_sparse(source: BinaryIO, target: BinaryIO, callback: Callback) -> None:
+    """Leaves a hole in an empty file for each block of zeros."""
+    zeros = bytes(_HOLE_BYTES)
+    while block := source.read(_BLOCK_BYTES):
+        for start in range(0, len(block), _HOLE_BYTES):
+            if block.startswith(zeros, start):
+                target.seek(_HOLE_BYTES, os.SEEK_CUR)
+            else:
+                target.write(memoryview(block)[start : start + _HOLE_BYTES])
+        callback.relative_update(len(block))
+    target.truncate()
 
 
 def _raise_unless_missing(error: OSError) -> None:
