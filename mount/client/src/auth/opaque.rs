@@ -239,7 +239,11 @@ impl Attempt<'_> {
                 if !stored {
                     return Err(ConnectError::Log(LogError::Unreachable {
                         brokers: self.config.brokers.clone(),
-                        reason: format!("a record was not acknowledged within {} s", self.timeout.as_secs()),
+                        reason: format!(
+                            "a record was not acknowledged within {} s; check the network, and that this address is \
+                             below the broker's max.connections.per.ip",
+                            self.timeout.as_secs()
+                        ),
                     }));
                 }
                 return Err(ConnectError::NoServer {
