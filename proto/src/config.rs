@@ -222,12 +222,13 @@ impl Config {
         self.kafka = login;
     }
 
-    /// The configuration files that have a Kafka password or key, and that every local user may read.
+    /// A doctor's warning for each file of which [`exposes_secret`] holds.
     #[doc(hidden)]
-    pub fn exposed_files(&self) -> impl Iterator<Item = &PathBuf> {
-        let is_password = |key: &String| SECRET_PROPERTIES.iter().any(|end| key.ends_with(end));
-        let exposed = self.files.iter().filter(|file| is_world_readable(file));
-        exposed.filter(move |file| file::read(file).is_ok_and(|options| options.kafka.0.keys().any(is_password)))
+    pub fn report_exposed_files(&self, report: &mut crate::print::report::Report) {
+        for file in self.files.iter().filter(|file| exposes_secret(file)) {
+            let problem = format!("other users can read the Kafka password in {file:?}");
+            report.warning("config", problem, "run `chmod o-r` on that file");
+        }
     }
 
     /// Where the server serves metrics.
@@ -246,6 +247,13 @@ impl Config {
         }
         .with_config_files(&self.files))
     }
+}
+
+/// Whether this configuration file has a Kafka password or key, and every local user may read it.
+#[doc(hidden)]
+pub fn exposes_secret(file: &Path) -> bool {
+    let is_secret = |key: &String| SECRET_PROPERTIES.iter().any(|end| key.ends_with(end));
+    is_world_readable(file) && file::read(file).is_ok_and(|options| options.kafka.0.keys().any(is_secret))
 }
 
 #[doc(hidden)]

@@ -39,7 +39,6 @@ use crate::{NewLog, Server, ServerConfig};
 use accounts::Accounts;
 use anyhow::{Context, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use proto::config::invitation::Invitation;
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -497,7 +496,7 @@ fn users(user: User) -> anyhow::Result<()> {
             let name = UserName::new(&name)?;
             let accounts = Accounts::of([name.as_str()].into_iter(), uid, gid);
             let (uid, gid) = accounts.owner(&name);
-            let invitation = invite.as_ref().map(|_| Invitation::new(&name, &setting.kafka, client_config.as_deref()));
+            let invitation = invite.as_ref().map(|_| invite::tested(&name, &setting.kafka, client_config.as_deref()));
             let invitation = invitation.transpose()?;
             let password = match password.password_file.as_deref() {
                 None if invite.is_some() => invite::random_password(),

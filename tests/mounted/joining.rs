@@ -63,8 +63,9 @@ fn doctor_examines_the_login_that_has_failed() {
         chmod 644 tls.toml
         for command in "login ann@$BROKERS --config tls.toml" doctor; do
             fails /absent.pem on desk kfs $command
-            grep 'chmod 600' said
+            grep 'chmod o-r' said
         done
+        fails 'chmod o-r' kfs-server doctor --config tls.toml --brokers "$BROKERS"
         fails 127.0.0.1:1 on desk kfs login ann@127.0.0.1:1 --timeout 1s
         fails 127.0.0.1:1 on desk kfs doctor --timeout 1s
         on desk kfs login "ann@$BROKERS" --prefix "$PREFIX" --password-file first
@@ -87,6 +88,9 @@ fn an_invitation_brings_tls_and_a_kafka_login_and_mistakes_are_named() {
         cp "$KFS_CONFIG" clients.toml
         sed 's/SASL_SSL/PLAINTEXT/; /sasl\./d' clients.toml >plain.toml
         plain=$(grep -ohP 'advertised.listeners=.*PLAINTEXT://\K[\d.:]+' "$(dirname "$(grep -oP '/.*ca.pem' clients.toml)")"/*.properties)
+        sed '/sasl.password/s/= .*/= "wrong"/' clients.toml >wrong.toml
+        fails 'do not work' user add ann --invite ann.kfs --client-config wrong.toml --config plain.toml --brokers "$plain"
+        [[ ! -e ann.kfs ]]
         user add ann --invite ann.kfs --client-config clients.toml --config plain.toml --brokers "$plain" --password-file first
 
         # The settings of another cluster stay out of it, but those of mounts apply.

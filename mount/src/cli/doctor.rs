@@ -11,6 +11,7 @@ use kfs_engines::shares::places::{self, Place};
 use kfs_sys::attach;
 use kfs_sys::text::{quoted, shown};
 use proto::config::{Config, Options};
+use proto::log::LogError;
 use proto::log::kafka::{acl, doctor};
 use proto::print::report::Report;
 use std::path::Path;
@@ -44,10 +45,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
         }
     }
     if let Some((config, password)) = settings(&args.access, &mut report) {
-        for file in config.exposed_files() {
-            let problem = format!("other users can read the Kafka password in {}", shown(file));
-            report.warning("config", problem, format!("run `chmod 600 {}`", quoted(file)));
-        }
+        config.report_exposed_files(&mut report);
         disks(&config, &mut report);
         cluster(&config, password, &mut report);
     }
@@ -142,7 +140,8 @@ fn cluster(config: &Config, password: Option<String>, report: &mut Report) {
     let user = login.user.clone();
     match log_in(login) {
         Err(error) if !is_rejection(&error) => {
-            report.problem("server", format!("{error:#}"), FIX_SERVER);
+            let is_kafka = matches!(error.downcast_ref(), Some(ConnectError::Log(LogError::Unreachable { .. })));
+            report.problem("server", format!("{error:#}"), if is_kafka { doctor::FIX_BROKERS } else { FIX_SERVER });
             report.skip("credential", "needs a server");
         }
         result => {

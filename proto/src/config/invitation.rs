@@ -7,7 +7,7 @@ mod pem;
 #[cfg(test)]
 mod tests;
 
-use super::{Config, Options, Properties, check_brokers, check_prefix, file};
+use super::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, file};
 use crate::keys::{self, KeyFileError};
 use crate::log::kafka::{KafkaSettings, check_property, properties};
 use crate::message::UserName;
@@ -93,6 +93,10 @@ impl Invitation {
         let advice = "correct the clients' configuration, or let users run `kfs login USER@HOST:PORT --config FILE`";
         invitation.check().map_err(|reason| InvitationError::Settings(format!("{reason}; {advice}")))?;
         Ok(invitation)
+    }
+
+    pub fn kafka_settings(&self) -> KafkaSettings {
+        KafkaSettings { properties: self.kafka.clone(), ..KafkaSettings::new(&self.brokers, &self.prefix) }
     }
 
     pub fn with_password(self, password: String) -> Invitation {
@@ -192,8 +196,12 @@ fn client_settings(server: &KafkaSettings, file: Option<&Path>) -> Result<(Strin
         }
         return Ok((server.brokers.clone(), BTreeMap::new()));
     };
-    let Options { brokers, prefix, kafka: Properties(mut kafka), .. } =
+    let Options { brokers, prefix, kafka: Properties(mut kafka), server: server_table, .. } =
         file::read(file).map_err(|error| error.to_string())?;
+    // The comparison below misses the server's login if this command runs with another one.
+    if server_table != ServerOptions::default() {
+        return Err(format!("{} has a [server] table; give a file with the clients' own Kafka login", file.display()));
+    }
     if prefix.is_some_and(|prefix| prefix != server.prefix) {
         return Err(format!("{} has another prefix than this cluster's, {}", file.display(), server.prefix));
     }

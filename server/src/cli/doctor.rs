@@ -29,7 +29,10 @@ pub fn run(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn examine(cluster: &Cluster, report: &mut Report) {
-    let kafka = cluster.config().and_then(|config| cluster.kafka(&config));
+    let kafka = cluster
+        .config()
+        .inspect(|config| config.report_exposed_files(report))
+        .and_then(|config| cluster.kafka(&config));
     let Some(kafka) = report.require("config", kafka, FIX_CONFIG) else { return };
     let setting = cluster.setting().and_then(|setting| {
         let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;

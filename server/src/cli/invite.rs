@@ -1,13 +1,18 @@
 //! `kfs-server user invite`, and the advice that follows a new user.
 
 use super::{Cluster, backup, connected};
-use anyhow::ensure;
+use anyhow::{bail, ensure};
+use proto::config::exposes_secret;
 use proto::config::invitation::Invitation;
 use proto::errln;
-use proto::log::kafka::KafkaSettings;
+use proto::log::LogError;
+use proto::log::kafka::{KafkaSettings, doctor};
 use proto::message::UserName;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use zeroize::Zeroizing;
+
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -26,13 +31,29 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let setting = args.cluster.setting()?;
     let name = UserName::new(&args.name)?;
-    let invitation = Invitation::new(&name, &setting.kafka, args.client_config.as_deref())?;
+    let invitation = tested(&name, &setting.kafka, args.client_config.as_deref())?;
     let users = connected(&setting, async |mut admin| Ok(admin.user_list().await?))?;
     ensure!(users.iter().any(|user| user.name == name), "there is no user {name}; add one with `user add --invite`");
     let file = args.invite.clone().unwrap_or_else(|| format!("{name}.kfs").into());
     invitation.write(&file)?;
     print_next_step(&name, Some(&file), &setting.kafka);
     Ok(())
+}
+
+/// An invitation whose settings Kafka has not refused. The clients' listener may be unreachable from a server.
+pub fn tested(name: &UserName, server: &KafkaSettings, client_config: Option<&Path>) -> anyhow::Result<Invitation> {
+    let invitation = Invitation::new(name, server, client_config)?;
+    let Some(file) = client_config else { return Ok(invitation) };
+    if exposes_secret(file) {
+        errln!("kfs-server: warning: other users can read the Kafka password in {file:?}; run `chmod o-r` on it");
+    }
+    let settings = KafkaSettings { timeout: TEST_TIMEOUT, ..invitation.kafka_settings() };
+    match doctor::test_connection(&settings, &|_| {}) {
+        Ok(()) => {}
+        Err(error @ LogError::Refused { .. }) => bail!("the clients' settings in {file:?} do not work: {error}"),
+        Err(error) => errln!("kfs-server: warning: cannot test the clients' settings from this machine: {error}"),
+    }
+    Ok(invitation)
 }
 
 pub fn random_password() -> Zeroizing<Vec<u8>> {

@@ -7,7 +7,8 @@ use kfs_client::connect::{Access, Login, SavedLogin, user_of};
 use kfs_client::{Client, Secret};
 use kfs_sys::options::Source;
 use kfs_sys::text::{quoted, shown};
-use proto::config::{Config, Options, is_world_readable, kafka_table};
+use proto::config::{Config, Options, exposes_secret, is_world_readable, kafka_table};
+use proto::log::LogError;
 use proto::log::kafka::doctor;
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{Device, UserName};
@@ -43,10 +44,16 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     attempt.record();
     let Settings { options, config, invitation } = attempt.settings(&flags)?;
     let user = user_of(&config)?;
-    for file in config.exposed_files().map(PathBuf::as_path).chain(file.filter(|file| is_world_readable(file))) {
-        errln!("kfs: warning: other users can read the secrets in {}; run `chmod 600 {}`", shown(file), quoted(file));
+    let exposed = config.files.iter().map(PathBuf::as_path).filter(|file| exposes_secret(file));
+    for file in exposed.chain(file.filter(|file| is_world_readable(file))) {
+        errln!("kfs: warning: other users can read the secrets in {}; run `chmod o-r {}`", shown(file), quoted(file));
     }
-    test_kafka(&config)?;
+    test_kafka(&config).map_err(|error| match error.downcast_ref() {
+        Some(LogError::Refused { .. }) if invitation.is_some() => {
+            error.context("the invitation's Kafka settings do not work; ask your administrator for a new invitation")
+        }
+        _ => error,
+    })?;
     let (saved, valid) = await_server(&config, || {
         let saved = SavedLogin::prepare(&options, &config, user.as_str(), args.moved).context("cannot log in")?;
         valid_device(&config, &saved.credential()).map(|valid| (saved, valid))
@@ -59,7 +66,9 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         Attempt::forget();
         if invitation.is_some() && !saved.is_default() {
             errln!(
-                "kfs: warning: your configuration names another cluster or user; remove that, or add --config /dev/null"
+                "kfs: warning: commands will not use this login, because your settings name another cluster or user; \
+                 remove `brokers`, `prefix`, `user` and `credential` from {:?} and the KFS_ variables",
+                config.files
             );
         }
         Ok(outln!("logged in as {user} at {}; this device is {}", saved.brokers, device.escape_debug())?)
@@ -80,7 +89,10 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         match log_in(login.clone()) {
             Ok(()) => return replace_first_password(login, file),
             Err(error) if !is_rejected(&error) => return Err(error),
-            Err(_) if valid.is_none() => errln!("kfs: the invitation's first password no longer works; use your own"),
+            Err(_) if valid.is_none() => errln!(
+                "kfs: the invitation's first password no longer works; use your own, or if you have never chosen one, \
+                 ask your administrator"
+            ),
             Err(_) => {}
         }
     }
@@ -173,7 +185,11 @@ fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()>
     for _ in 0..PASSWORD_PROMPTS {
         match server::cli::read_password("kfs", None, &format!("New password for {}", login.user)) {
             Ok(new) if *new == first.as_bytes() => errln!("kfs: that is the invitation's password; choose another"),
-            Ok(new) => return change_password(login, &new).with_context(|| format!("you are logged in, but {advice}")),
+            Ok(new) => {
+                let unsure =
+                    || format!("you are logged in, but the invitation's password may still be valid; {advice}");
+                return change_password(login, &new).with_context(unsure);
+            }
             // Ctrl-C, or the end of the input.
             Err(error) if error.is::<std::io::Error>() => break,
             Err(error) => errln!("kfs: {error:#}"),

@@ -63,6 +63,7 @@ fn an_invitation_has_the_ca_but_not_the_key_beside_it() {
 fn an_invitation_never_has_the_servers_login() {
     let office = Office::new();
     assert!(office.invite(SCRAM, SCRAM).err().unwrap().contains("server's own"));
+    assert!(office.invite("", &format!("{SCRAM}[server]\ndata = 'data'")).err().unwrap().contains("[server]"));
     let files = "'ssl.key.location' = 'both.pem'\n'ssl.certificate.location' = 'both.pem'";
     let store = "'ssl.keystore.location' = 'store.p12'\n'ssl.keystore.password' = 'word'";
     assert!(office.invite(files, store).err().unwrap().contains("server's own"));
