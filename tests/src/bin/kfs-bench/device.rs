@@ -1,6 +1,6 @@
 //! Clients that log in with a device credential, which needs no password hash, and that choose their link to Kafka.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use harness::cluster::Invocation;
 use harness::{Cluster, Mount};
 use std::path::PathBuf;
@@ -17,6 +17,16 @@ impl Device {
         let add = cluster.server_command(&["user", "add", user]).arg("--password-file").arg(password);
         add.arg("--credential").arg(&credential).finish()?;
         Ok(Device { user: user.to_owned(), credential })
+    }
+
+    /// Another device of the user, with a saved login. Only that remembers a link.
+    pub fn with_saved_login(self, cluster: &Cluster) -> Result<Device> {
+        let home = cluster.dir().join(format!("{}.config", self.user));
+        let mut login = cluster.command("kfs");
+        login.args(["login", "--user", &self.user, "--password-file"]).arg(cluster.password_file(&self.user));
+        Invocation::from(login).env("XDG_CONFIG_HOME", &home).finish()?;
+        let saved = std::fs::read_dir(home.join("kfs/logins"))?.next().context("no login is saved")??;
+        Ok(Device { credential: saved.path().join("credential"), ..self })
     }
 
     /// Builds the command `kfs ARGS` with this device's credential.

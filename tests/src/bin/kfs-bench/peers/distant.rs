@@ -38,6 +38,9 @@ pub struct DistantArgs {
     /// Measure only kfs.
     #[arg(long)]
     alone: bool,
+    /// Use clients that have already sent a large file each way, and remember the link.
+    #[arg(long)]
+    known: bool,
 }
 
 /// One round of one tool, and what it has measured.
@@ -58,7 +61,8 @@ pub fn measure(args: &DistantArgs) -> Result<()> {
     eprintln!("storing the data");
     let mut rounds = Vec::new();
     for number in 1..=args.rounds {
-        rounds.push(Round::new(Kfs::new(&cluster, &format!("user{number}"), site.link(conditions)?, data.path())?));
+        let client = Kfs::new(&cluster, &format!("user{number}"), site.link(conditions)?, data.path())?;
+        rounds.push(Round::new(if args.known { client.with_known_link()? } else { client }));
     }
     for _ in 0..if args.alone { 0 } else { args.rounds } {
         rounds.push(Round::new(Ssh::new(&site, site.link(conditions)?, data.path())?));

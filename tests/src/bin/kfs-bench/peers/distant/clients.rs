@@ -43,6 +43,14 @@ impl<'a> Kfs<'a> {
         Ok(Kfs { mount: None, device, cluster, link, data })
     }
 
+    /// Logs in, and sends a large file each way.
+    pub fn with_known_link(self) -> Result<Kfs<'a>> {
+        let known = Kfs { device: self.device.with_saved_login(self.cluster)?, ..self };
+        known.run_command(&["put", VIDEO, "/earlier"], &known.data.join(STORED))?;
+        download(known.data, |dir| known.run_command(&["get", "/earlier", VIDEO], dir))?;
+        Ok(known)
+    }
+
     fn mount(&self) -> Result<Mount> {
         self.device.mount(self.cluster, &self.cluster.broker.bootstrap(), &[])
     }
