@@ -122,6 +122,8 @@ impl Download<'_> {
         };
         let mut end = wanted.start;
         let mut reader = tree.session.reader(2..=MAX_WINDOW);
+        // New connections would idle for a second while the reader's window grows to two chunks for each.
+        let least_window = || tree.session.client().map_or(0, |client| 2 * client.download_connections());
         let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
         loop {
             let mut page = tree.extents(path, ino, end).await?;
@@ -136,7 +138,7 @@ impl Download<'_> {
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
             reader.turn_page(&page.extents, page.payload);
             for extent in page.extents {
-                while !reader.has_room(|window| allowance.window(window))
+                while !reader.has_room(|window| allowance.window(window.max(least_window())))
                     && let Some(done) = reader.finish_oldest().await?
                 {
                     deliver(done)?;
