@@ -302,7 +302,7 @@ git_rules() {
     anna sync code --once
     anna status code >status
     grep 'app/\.env.*it was ignored until' status
-    test "$(anna ls /code/app | xargs)" = '.gitignore main.c new.c'
+    test "$(anna ls /code/app | xargs)" = '.gitignore .kfsignore-git main.c new.c'
 }
 
 # The folder remembers its rules as 0.1.4 applied them: across the border of a repository, and to tracked files.
