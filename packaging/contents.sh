@@ -46,7 +46,7 @@ write_tree() {
 write_manual() {
     mkdir -p "$1"
     cp -r --parents -t "$1" README.md .github/CHANGELOG.md mount/docs server/docs proto/{README,SECURITY,GLOSSARY}.md \
-        packaging/{README.md,kfs-alerts.yml,kfs-sync@.service} tests/{BENCHMARKS.md,ratios.svg} mount/examples
+        packaging/{README.md,kfs-alerts.yml,kfs-sync@.service} tests/{BENCHMARKS.md,headline.svg,ratios.svg} mount/examples
     find "$1" -name '*.md' -exec perl -0pi -e '
         my $dir = $ARGV =~ s,[^/]*$,,r;
         s/\[([^][]*)\]\(([^#:)]+)(#[^)]*)?\)/-e "$dir$2" ? $& : $1/ge' {} +

@@ -184,6 +184,16 @@ fn the_files_that_the_page_on_contributing_names_exist() {
     assert_none("has moved; update CONTRIBUTING.md", missing.map(str::to_owned).collect());
 }
 
+#[test]
+fn the_readme_compares_with_the_rows_of_the_benchmarks() {
+    let [readme, benchmarks] = ["README.md", "tests/BENCHMARKS.md"].map(|page| text(page).expect("the page is UTF-8"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("Comparison")).expect("the README compares");
+    let rows = Vec::from_iter(section.lines().filter(|line| line.starts_with("| ")));
+    assert!(!rows.is_empty(), "the comparison has no table");
+    let stale = rows.into_iter().filter(|row| !benchmarks.lines().any(|line| line == *row));
+    assert_none("is not a row of tests/BENCHMARKS.md", stale.map(str::to_owned).collect());
+}
+
 /// The components of `mount/fs/src`, and the components that each may use besides `context`.
 const COMPONENTS: [(&str, &[&str]); 9] = [
     ("context", &[]),
