@@ -197,7 +197,8 @@ async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<(
 
 async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
     let names = names(path)?;
-    let opened = tree.open(path).await;
+    let shares = async { if names.is_empty() { tree.shares_entry().await } else { Ok(None) } };
+    let (opened, shares) = tokio::join!(tree.open(path), shares);
     if matches!(opened, Err(RemoteError::OutsideShares { .. }))
         && let Place::Directory(entries) = tree.place(path, &names).await?
     {
@@ -208,8 +209,7 @@ async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
     if attr.kind != FileKind::Dir {
         return Ok(Listing::File(attr));
     }
-    let shares = if names.is_empty() { tree.shares_entry().await? } else { None };
-    let rows = Vec::from_iter(shares.map(|name| (name.as_bytes().to_vec(), virtual_dir(attr.clone()))));
+    let rows = Vec::from_iter(shares?.map(|name| (name.as_bytes().to_vec(), virtual_dir(attr.clone()))));
     Ok(Listing::Directory(rows, Some((tree, attr.ino))))
 }
 

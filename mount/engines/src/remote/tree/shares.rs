@@ -8,7 +8,7 @@ use crate::remote::place::{
 use crate::remote::session::{Cause, Failure, Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join};
+use futures_util::future::{join_all, try_join, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
@@ -118,6 +118,7 @@ impl Tree {
 
     /// The visible shares, or `None` if there are no shares at all.
     async fn list_shares(&self) -> Result<Option<Arc<[ShareInfo]>>, SessionError> {
+        self.shares.has_started.store(true, Ordering::Relaxed);
         let all = Box::pin(self.session.shares()).await?;
         let visible = (!all.is_empty()).then(|| all.into_iter().filter(is_visible).collect());
         self.shares.listed().clone_from(&visible);
@@ -163,14 +164,22 @@ impl Tree {
 
     /// The name under which the root lists the shares, if there are any.
     pub async fn shares_entry(&self) -> Result<Option<Name>, RemoteError> {
-        let (shared, alias) = try_join(self.entrance_name(SHARED.as_ref()), self.entrance_name(ALIAS.as_ref())).await?;
-        Ok(shared.or(alias))
-    }
-
-    async fn entrance_name(&self, path: &OsStr) -> Result<Option<Name>, RemoteError> {
-        let mut names = names(path)?;
-        let has_shares = matches!(self.place(path, &names).await?, Place::Directory(owners) if !owners.is_empty());
-        Ok(names.pop().filter(|_| has_shares))
+        if !self.reaches_shares() {
+            return Ok(None);
+        }
+        let root = OsStr::new("/");
+        let candidates = [names(SHARED.as_ref())?, names(ALIAS.as_ref())?];
+        // One listing serves both names, and travels with their lookups.
+        let exits = try_join_all(candidates.iter().map(|names| self.find_exit(names, Fetch::Attributes)));
+        let (shares, exits) = try_join(self.list_shares(), exits).await.map_err(RemoteError::call(root))?;
+        let Some(shares) = shares else { return Ok(None) };
+        for (mut names, (exit, _)) in candidates.into_iter().zip(exits) {
+            let place = exit.map(|exit| exit.place(&names, &shares)).transpose().map_err(RemoteError::call(root))?;
+            if matches!(place, Some(Place::Directory(owners)) if !owners.is_empty()) {
+                return Ok(names.pop());
+            }
+        }
+        Ok(None)
     }
 
     pub async fn is_share_link(&self, attr: &Attr) -> Result<bool, RemoteError> {
