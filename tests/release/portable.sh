@@ -123,7 +123,12 @@ END
     arm kfs-server check
     arm kfs-server run &
     x86/bin/kfs cat --timeout 90s /from-x86 | cmp - "$scratch/content"
-    arm kfs-mount -f files &
+    # A mount refuses to fork beside another thread, so this hides the emulator's own.
+    (
+        threads=/proc/$BASHPID/task
+        mount -t tmpfs none $threads && mkdir $threads/main
+        exec qemu-aarch64 -L "$scratch/arm-root" -p 65536 arm/bin/kfs-mount -f files
+    ) &
     timeout 60 sh -c 'until mountpoint -q files; do sleep 1; done'
     cp files/from-x86 files/mounted
     x86/bin/kfs cat /mounted | cmp - "$scratch/content"
@@ -227,6 +232,19 @@ fetch_arm_prerequisites() {
     cp -a "$portable_toolchain"/aarch64-conda-linux-gnu/sysroot/lib64/. "$scratch/arm-root/lib64"
     cp -L "$portable_toolchain"/lib/gcc/aarch64-*/*/libgcc_s.so.1 "$scratch/arm-root/lib64"
     ln -s lib64 "$scratch/arm-root/lib"
+    # The loader allocates from the rest of its last page, but `qemu -p` maps only 4 KiB of that, and then any program
+    # can crash. So this extends the last segment of the loader's copy to 64 KiB.
+    python3 - "$scratch/arm-root/lib64/ld-linux-aarch64.so.1" <<END
+import pathlib, struct, sys
+loader = pathlib.Path(sys.argv[1])
+elf = bytearray(loader.read_bytes())
+table, entry_bytes, count = struct.unpack_from("<Q14xHH", elf, 32)
+LOAD = b"\1\0\0\0"
+last = max(at for at in range(table, table + count * entry_bytes, entry_bytes) if elf.startswith(LOAD, at))
+start, size = struct.unpack_from("<Q16xQ", elf, last + 16)
+struct.pack_into("<Q", elf, last + 40, size + -(start + size) % 65536)
+loader.write_bytes(elf)
+END
 }
 
 isolate() {
