@@ -162,9 +162,9 @@ def test_a_pickled_file_reads_the_same_version_or_raises(fs, top):
         copy.read()
 
 
-def test_get_keeps_holes(fs, path, tmp_path):
+def test_get_keeps_holes(fs, top, tmp_path):
     content = bytes(5 << 20) + b"middle" + bytes((6 << 20) - 6)
-    fs.pipe(path, content)
-    fs.get(path, str(tmp_path / "sparse"))
+    fs.pipe(f"{top}/sparse", content)
+    fs.get(f"{top}/sparse", str(tmp_path / "sparse"))
     assert (tmp_path / "sparse").read_bytes() == content
     assert (tmp_path / "sparse").stat().st_blocks * 512 < 1 << 20
