@@ -16,13 +16,14 @@ pub mod ticket_cache;
 mod value;
 
 use crate::log::kafka::{CONFIG_READER, KafkaSettings, is_secret, properties};
+use crate::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 #[doc(hidden)]
@@ -289,7 +290,7 @@ fn reread(files: &[PathBuf]) -> Result<Options, ConfigError> {
 /// A running program reads its configuration repeatedly, and must not repeat the warnings.
 fn warn_once(message: &str) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(message.to_owned()) {
+    if lock(&WARNED).insert(message.to_owned()) {
         tracing::warn!("{message}");
     }
 }

@@ -4,6 +4,7 @@
 //! costs two wake-ups, a tenth of the round trip on a small machine. So a [`Task`] that is woken inside [`run_woken`]
 //! resumes on that thread, right after the step that woke it. A task that is woken elsewhere resumes in its runtime.
 
+use crate::mutex::lock;
 use crate::task::spawn_on;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,7 +12,7 @@ use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::Handle;
 
@@ -72,7 +73,7 @@ impl Task {
         // The future needs the runtime's context to create timers and tasks.
         let _inside = self.runtime.enter();
         // The lock serialises polls from different threads.
-        let mut work = self.work.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut work = lock(&self.work);
         // Cleared before the poll, so that a wake-up during it schedules another.
         self.is_woken.store(false, Ordering::SeqCst);
         let Some(future) = work.as_mut() else { return };

@@ -36,6 +36,8 @@ pub mod memory;
 pub mod message;
 #[doc(hidden)]
 pub mod metrics;
+#[doc(hidden)]
+pub mod mutex;
 mod numbered;
 pub mod planted;
 pub mod print;

@@ -2,11 +2,12 @@
 //!
 //! This module imports nothing from the crate, so the lowest layers can use it.
 
+use crate::mutex::lock;
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
@@ -186,8 +187,4 @@ impl<F> Drop for NodeFuture<F> {
         let future = self.future.take();
         self.node.enter(|| drop(future));
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

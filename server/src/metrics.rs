@@ -14,10 +14,11 @@ use proto::log::kafka::faults::{self, Fault};
 use proto::log::kafka::{KafkaSettings, incidents};
 use proto::message::{DiskRoom, ExpiryReason};
 use proto::metrics::{Counter, Endpoint, Scrape, Source};
+use proto::mutex::lock;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
@@ -65,7 +66,7 @@ impl ServerMetrics {
         let Some((probe, backlog)) = self.server.get() else { return (None, Err("starting")) };
         let progress = probe.progress();
         if let Some(progress) = &progress {
-            self.damaged_files.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&progress.damaged_files);
+            lock(&self.damaged_files).clone_from(&progress.damaged_files);
         }
         let health = match &progress {
             None => Err(STALLED),
@@ -124,7 +125,7 @@ impl Source for ServerMetrics {
         let mut warnings = faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()));
         let throttled = "a Kafka quota throttles this server; ask for a higher one";
         warnings.extend(incidents::last_throttle().map(|_| throttled.to_owned()));
-        let damaged = self.damaged_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let damaged = lock(&self.damaged_files);
         warnings.extend(damaged.iter().filter(|_| self.is_loopback).map(ToString::to_string));
         warnings
     }

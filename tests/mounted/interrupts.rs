@@ -6,11 +6,12 @@ mod written;
 
 use crate::executable;
 use harness::{Cluster, run};
+use proto::mutex::lock;
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Several times the interval at which the mount checks a blocked caller for signals.
@@ -34,8 +35,7 @@ impl Child {
     /// Like `start`, with a resource from `open`. A lock keeps other children from inheriting that resource.
     fn start_with<T>(catches: Option<(i32, i32)>, open: impl FnOnce() -> T, work: impl FnOnce(&T) -> i32) -> Child {
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        // The lock protects no data, so poisoning is harmless.
-        let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&ONE_AT_A_TIME);
         let opened = open();
         // SAFETY: the child makes only system calls, on values that were made before; it neither returns nor unwinds.
         let pid = unsafe { libc::fork() };

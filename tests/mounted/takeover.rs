@@ -7,6 +7,7 @@ use crate::executable;
 use harness::broker::Broker;
 use harness::tree::Random;
 use harness::{Cluster, Mount, run};
+use proto::mutex::lock;
 use std::fmt::Debug;
 use std::fs;
 use std::io::Write;
@@ -44,7 +45,7 @@ impl Client<'_> {
         let start = Instant::now();
         let result = operation();
         let took = start.elapsed();
-        let mut longest = self.longest.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut longest = lock(&self.longest);
         if took > longest.0 {
             *longest = (took, format!("{what:?}"));
         }

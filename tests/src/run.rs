@@ -7,12 +7,13 @@
 //! panic, an abort, Ctrl-C or kill -9. It kills the marked processes, detaches the mounts below the directory and
 //! removes the directory. It selects processes and mounts only by that marker and path.
 
+use proto::mutex::lock;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The environment variable that every process of a run carries.
@@ -89,7 +90,7 @@ pub fn root() -> &'static Path {
 
 /// Fails the test binary. Starts the cleanup first, because a thread that waits on a mount keeps the process alive.
 pub(crate) fn abort() -> ! {
-    drop(run().cleanup.lock().unwrap_or_else(PoisonError::into_inner).stdin.take());
+    drop(lock(&run().cleanup).stdin.take());
     std::process::exit(101)
 }
 

@@ -7,7 +7,7 @@ mod replay;
 
 use super::account::Account;
 use super::auth::LoggedIn;
-use super::context::{ClientContext, lock};
+use super::context::ClientContext;
 use super::core::Core;
 use super::journal::{Adopted, Journal, NameIndex, OpenFiles, ReplayLock};
 use super::leases::LeaseState;
@@ -22,6 +22,7 @@ use inbox::Inbox;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
 use proto::message::{Op, Resource, SessionOp};
+use proto::mutex::lock;
 use proto::{Ino, task};
 use reconnect::{Home, Reconnector};
 use replay::Replayer;

@@ -17,7 +17,7 @@ use proto::clock::monotonic_ms;
 use proto::log::LogError;
 use proto::seal::SealError;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use time::ServerTime;
 use tokio::sync::watch;
 use traffic::Traffic;
@@ -152,9 +152,4 @@ impl Counts {
             chunks_downloaded: load(&self.downloaded),
         }
     }
-}
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each step leaves the state consistent, so a panic elsewhere need not end the mount.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

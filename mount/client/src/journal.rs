@@ -31,6 +31,7 @@ use file::{Content, JournalFile, Pending, Request};
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::message::{Ended, Op, Open};
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::seal::{Key, hash_of};
 use proto::{Ino, Position, RequestNo, SessionId, Time};
@@ -38,7 +39,7 @@ use rustix::fs::{FlockOperation, StatVfs, flock, statvfs};
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use std::{fs, io};
 use tokio::time::Instant;
@@ -605,7 +606,7 @@ impl Journal {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic can only leave a torn record on disk, which readers expect.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

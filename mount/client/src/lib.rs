@@ -43,7 +43,7 @@ mod types;
 
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
 pub use auth::{KnownKeys, ShareKey, Subject, changed_key, state_dir, try_login};
-pub use context::{RequestTimes, lock, without_numbers};
+pub use context::{RequestTimes, without_numbers};
 pub use core::RoundTrips;
 pub use journal::Links;
 pub use journal::{Conflict, ReplayLock, set_aside, unheld as unheld_journals};

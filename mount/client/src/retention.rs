@@ -3,7 +3,6 @@
 //! A rejected change that no caller can be told of is saved as a conflict. Each conflict is a synced file and an outage
 //! can leave thousands, so a separate task writes them.
 
-use super::context::lock;
 use super::core::incomplete::NO_SESSION;
 use super::core::{Action, Entry, Journaled, is_buffered_write};
 use super::journal::Journal;
@@ -13,6 +12,7 @@ use bytes::Bytes;
 use proto::SessionId;
 use proto::chunk::ChunkName;
 use proto::message::{Op, Outcome, Upload};
+use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;

@@ -19,7 +19,7 @@ pub use origin::note_withdrawn;
 pub use waiter::{FirstResponse, Submitted};
 
 use super::auth::Link;
-use super::context::{ClientContext, lock};
+use super::context::ClientContext;
 use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
 use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Stored};
@@ -42,6 +42,7 @@ use proto::log::Topic;
 use proto::message::{
     Attr, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, PerResource, Resource, Response, SessionOp, View,
 };
+use proto::mutex::lock;
 use proto::seal::SealError;
 use proto::{Ino, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};

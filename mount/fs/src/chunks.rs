@@ -24,9 +24,10 @@ use load::MAX_PREFETCH_PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
+use proto::mutex::lock;
 use rate::RateMeter;
 use scattered::Scattered;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
@@ -64,7 +65,7 @@ impl Chunks {
     }
 
     pub fn link_rate(&self) -> LinkRate {
-        self.link.meter.lock().unwrap_or_else(PoisonError::into_inner).rate()
+        lock(&self.link.meter).rate()
     }
 
     pub fn watch_thin_link(&self) -> watch::Receiver<bool> {
@@ -74,7 +75,7 @@ impl Chunks {
     fn record_download(&self, started: Instant, bytes: usize) {
         let round_trip = Duration::from_millis(self.context.client().trips().least_ms);
         let connections = self.context.client().download_connections();
-        let mut meter = self.link.meter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut meter = lock(&self.link.meter);
         meter.record(started, Instant::now(), round_trip, bytes as u64, connections);
         let is_thin = meter.rate().is_thin();
         self.link.is_thin.send_if_modified(|was_thin| std::mem::replace(was_thin, is_thin) != is_thin);

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use kfs_sys::attach::covers;
 use kfs_sys::worker::{Tasks, Worker};
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
+use proto::mutex::lock;
 use rustix::fs::{FlockOperation, flock, statvfs};
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -25,7 +26,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -267,7 +268,7 @@ impl DiskCache {
             max_bytes: cache_dir.max_bytes,
             hits: cache_dir.hits.load(Ordering::Relaxed),
             misses: cache_dir.misses.load(Ordering::Relaxed),
-            broken: cache_dir.broken.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            broken: lock(&cache_dir.broken).clone(),
         }
     }
 }
@@ -346,7 +347,7 @@ impl Writer {
             Some(_) => {}
             None => cache_dir.is_warned.store(false, Ordering::Relaxed),
         }
-        *cache_dir.broken.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        *lock(&cache_dir.broken) = why;
     }
 
     fn store(&mut self, chunk: &Chunk) -> io::Result<()> {

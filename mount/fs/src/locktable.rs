@@ -10,8 +10,9 @@ use crate::error::FsError;
 use kfs_client::WaitLimit;
 use owners::Owners;
 use proto::SessionId;
+use proto::mutex::lock;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 /// Counts the locks of all files, because the server limits them per session.
@@ -42,7 +43,7 @@ impl InodeLocks {
 
     /// Runs `step` atomically with respect to other lock calls on the inode.
     pub fn with_owners<T>(&self, step: impl FnOnce(&mut Owners) -> T) -> T {
-        step(&mut self.owners.lock().unwrap_or_else(PoisonError::into_inner))
+        step(&mut lock(&self.owners))
     }
 
     /// Counts a request that continues without its caller.

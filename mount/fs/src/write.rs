@@ -34,9 +34,10 @@ use crate::locktable::LockTable;
 use crate::meta::Meta;
 use budget::Budget;
 use closes::Closes;
+use proto::mutex::lock;
 use proto::{Ino, SessionId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::futures::Notified;
 use upload::UploadSlots;
 use writeback::DirtyFiles;
@@ -85,7 +86,7 @@ impl Writer {
 
     /// Counts a new handle of a file, and adds the file to the table if necessary.
     pub fn acquire_file(&self, ino: Ino) -> Arc<File> {
-        let mut open = self.files.open();
+        let mut open = lock(&self.files.open);
         let file = open.entry(ino).or_insert_with(|| {
             self.context.client().set_open(ino);
             self.kernel.file_opened(ino);
@@ -104,7 +105,7 @@ impl Writer {
     /// Removes the file from the table once it has no handle, unacknowledged write or background unlock. Until then,
     /// the next open must find the same state to wait for them.
     pub fn forget_if_done(&self, file: &Arc<File>) {
-        let mut open = self.files.open();
+        let mut open = lock(&self.files.open);
         let mut state = file.state();
         if state.writers == 0 && state.is_clean() && std::mem::take(&mut state.is_unfinished) {
             self.closes.schedule();
@@ -151,15 +152,11 @@ struct Files {
 }
 
 impl Files {
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Ino, Arc<File>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn get(&self, ino: Ino) -> Option<Arc<File>> {
-        self.open().get(&ino).cloned()
+        lock(&self.open).get(&ino).cloned()
     }
 
     fn all(&self) -> Vec<Arc<File>> {
-        self.open().values().cloned().collect()
+        lock(&self.open).values().cloned().collect()
     }
 }

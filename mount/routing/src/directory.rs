@@ -3,9 +3,10 @@
 use kfs_engines::remote::place::{ALIAS, SHARED};
 use kfs_fs::{DirEntry, Owners, ROOT, Stat};
 use proto::message::{Attr, Cursor, FileKind, ShareInfo, UserName};
+use proto::mutex::lock;
 use proto::{Ino, Name, Time};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The inode number of `/Shared`. Virtual inodes have numbers in namespace 0, which no user has.
 pub const SHARED_DIR: u64 = 2;
@@ -72,7 +73,7 @@ impl Directories {
 
     /// The entries of a virtual directory: owners' directories, or the roots of one owner's shares.
     pub fn children(&self, dir: u64, shares: &[ShareInfo]) -> BTreeMap<Name, u64> {
-        let mut owner_dirs = self.owner_dirs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owner_dirs = lock(&self.owner_dirs);
         let child = |share: &ShareInfo| {
             let unused = FIRST_OWNER + owner_dirs.len() as u64;
             let owner_dir = *owner_dirs.entry(share.owner.clone()).or_insert(unused);

@@ -13,7 +13,7 @@ pub use links::{Links, SearchRange};
 pub use redirects::is_redirect;
 
 use super::directory::is_virtual;
-use super::volumes::{Volumes, lock};
+use super::volumes::Volumes;
 use bytes::Bytes;
 use choice::Link;
 use futures_util::future::try_join_all;
@@ -21,6 +21,7 @@ use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Stat, unless_removed};
 use proto::message::{Attr, FileKind, Refusal, RenameHow};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use redirects::Redirects;
 use std::sync::{Arc, Mutex};

@@ -11,7 +11,7 @@ pub use views::is_past;
 
 use super::dirs::Links;
 use super::router::Entry;
-use super::volumes::{Volumes, lock};
+use super::volumes::Volumes;
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
@@ -22,6 +22,7 @@ use names::{Names, Sources};
 use original::Original;
 use proto::bytes_lru::BytesLru;
 use proto::message::{Attr, Cursor, FileKind, Refusal, When};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -5,7 +5,6 @@
 
 use super::directory::Directories;
 use super::history::HISTORY_DIR;
-use super::volumes::lock;
 use bytes::Bytes;
 use foldhash::HashMap;
 use kfs_engines::history::when::Moment;
@@ -14,6 +13,7 @@ use kfs_fs::{DirEntry, Stat};
 use lru::LruCache;
 use proto::Name;
 use proto::message::{Cursor, Refusal, ShareInfo};
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Mutex;

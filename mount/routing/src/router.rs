@@ -16,9 +16,10 @@ use kfs_fs::{Caller, DirEntry, Fs, ROOT, Stat};
 use kfs_sys::options::ExtraOptions;
 use kfs_sys::syscall;
 use proto::message::{FileKind, Refusal, RenameHow, ShareInfo};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long the kernel caches virtual entries. A revoked share refuses access regardless.
@@ -263,7 +264,7 @@ impl Router {
         if self.scope == Scope::Linked && !namespace.is_share() && is_link_target(&target) {
             self.volumes.refresh().await;
             let shares = self.volumes.shares();
-            self.linked()
+            lock(&self.linked)
                 .extend(shares.iter().filter(|share| link_target(share) == target).map(|share| share.namespace));
         }
         Ok(target)
@@ -461,12 +462,8 @@ impl Router {
 
     /// The shares that this mount lists.
     fn shown(&self) -> Vec<ShareInfo> {
-        let is_in_scope = |share: &ShareInfo| self.scope == Scope::All || self.linked().contains(&share.namespace);
+        let is_in_scope = |share: &ShareInfo| self.scope == Scope::All || lock(&self.linked).contains(&share.namespace);
         self.volumes.shares().iter().filter(|share| is_visible(share) && is_in_scope(share)).cloned().collect()
-    }
-
-    fn linked(&self) -> MutexGuard<'_, BTreeSet<NamespaceId>> {
-        self.linked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,13 +5,13 @@
 
 use super::journals;
 use futures_util::future::join_all;
-pub(super) use kfs_client::lock;
 use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit};
 use kfs_engines::remote::place::{is_visible, share_path};
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
 use proto::NamespaceId;
 use proto::message::ShareInfo;
+use proto::mutex::lock;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

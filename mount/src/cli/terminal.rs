@@ -5,9 +5,10 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use kfs_engines::report::{Reporter, Work};
 use kfs_engines::transfer::{Action, Change};
 use kfs_sys::text::shown;
+use proto::mutex::lock;
 use proto::print::PrintError;
 use std::io::{IsTerminal, stderr, stdin};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 #[derive(Default)]
 pub(super) struct Terminal {
@@ -49,13 +50,13 @@ impl Terminal {
         let path = shown(path);
         let slash = if is_dir && !path.ends_with('/') { "/" } else { "" };
         if let Err(error @ PrintError::Failed(_)) = self.bars.suspend(|| proto::outln!("{verb}{path}{slash}")) {
-            *self.unprinted.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *lock(&self.unprinted) = Some(error);
         }
     }
 
     /// Fails if a change could not be printed.
     pub fn check_output(&self) -> anyhow::Result<()> {
-        self.unprinted.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), |error| Err(error.into()))
+        lock(&self.unprinted).take().map_or(Ok(()), |error| Err(error.into()))
     }
 }
 

@@ -3,7 +3,8 @@
 use foldhash::HashMap;
 use kfs_fs::{DirEntry, Statfs};
 use proto::message::Cursor;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::Mutex;
 
 /// Keeps 30 of an offset's 63 bits, which leaves space below 2^31 to resolve collisions.
 const DROPPED_BITS: u32 = 33;
@@ -21,7 +22,7 @@ pub(super) struct ShortOffsets(Mutex<HashMap<OpenDir, HashMap<u64, u64>>>);
 impl ShortOffsets {
     /// The real directory offset for a short offset.
     pub fn widen(&self, dir: OpenDir, short: u64) -> u64 {
-        let known = self.replies().get(&dir).and_then(|reply| reply.get(&short).copied());
+        let known = lock(&self.0).get(&dir).and_then(|reply| reply.get(&short).copied());
         known.unwrap_or_else(|| match short.checked_sub(Cursor::FIRST) {
             Some(high) => (high + 1).saturating_mul(1 << DROPPED_BITS).min(Cursor::END) - 1,
             None => short,
@@ -36,15 +37,11 @@ impl ShortOffsets {
             short = ((entry.offset >> DROPPED_BITS) + Cursor::FIRST).max(short + 1);
             reply.insert(short, std::mem::replace(&mut entry.offset, short));
         }
-        self.replies().insert(dir, reply);
+        lock(&self.0).insert(dir, reply);
     }
 
     pub fn release(&self, dir: OpenDir) {
-        self.replies().remove(&dir);
-    }
-
-    fn replies(&self) -> MutexGuard<'_, HashMap<OpenDir, HashMap<u64, u64>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).remove(&dir);
     }
 }
 

@@ -6,7 +6,8 @@
 use foldhash::HashMap;
 use fuser::INodeNo;
 use proto::Ino;
-use std::sync::{PoisonError, RwLock};
+use proto::mutex::{read_lock, write_lock};
+use std::sync::RwLock;
 
 pub(super) struct InodeNumbers {
     low_bits: u32,
@@ -39,7 +40,7 @@ impl InodeNumbers {
     }
 
     pub fn to_fs(&self, INodeNo(ino): INodeNo) -> INodeNo {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = read_lock(&self.table);
         let block = table.block_in.get(&(ino >> self.low_bits));
         INodeNo(block.map_or(ino & !UNMAPPED, |block| self.with_high_bits(ino, *block)))
     }
@@ -52,10 +53,10 @@ impl InodeNumbers {
         if block == 0 {
             return Some(0);
         }
-        if let Some(slot) = self.table.read().unwrap_or_else(PoisonError::into_inner).slot_of.get(&block) {
+        if let Some(slot) = read_lock(&self.table).slot_of.get(&block) {
             return Some(*slot);
         }
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = write_lock(&self.table);
         let mut probes = (0..self.slots).map(|step| (block - 1 + step) % self.slots + 1);
         let slot = probes.find(|slot| table.block_in.get(slot).is_none_or(|owner| *owner == block))?;
         table.slot_of.insert(block, slot);

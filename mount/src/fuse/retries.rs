@@ -16,8 +16,9 @@ use kfs_sys::syscall;
 use lru::LruCache;
 use proto::Ino;
 use proto::message::{FileKind, Refusal};
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -212,7 +213,7 @@ impl Attempt {
 
     /// Locks the table of retries. Drop no [`Retry`] under this lock, because closing its inode calls into the session.
     fn threads(&self) -> MutexGuard<'_, LruCache<u32, Retry>> {
-        self.retries.by_thread.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.retries.by_thread)
     }
 }
 

@@ -8,10 +8,11 @@ use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::Uploader;
 use proto::message::{Op, View};
+use proto::mutex::lock;
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once};
 use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
@@ -96,7 +97,7 @@ impl Connection {
             };
             Arc::new(Namespace { uploader, flow: Flow::new(Rate::default()) })
         };
-        let mut namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut namespaces = lock(&self.namespaces);
         Arc::clone(namespaces.entry(client.namespace()).or_insert_with(new))
     }
 
@@ -107,7 +108,7 @@ impl Connection {
 
     pub fn close(&self) -> Result<()> {
         self.logout.call_once(|| self.log_out());
-        let namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        let namespaces = lock(&self.namespaces);
         namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(0))
     }
 

@@ -4,9 +4,10 @@
 use super::connection::Connection;
 use super::{Error, ErrorKind, Kfs, Result};
 use kfs_engines::shares::places::{self, Place};
+use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Beyond this many, the root stands for all.
 const MAX_PATHS: usize = 4096;
@@ -16,7 +17,7 @@ pub struct NewPaths(Mutex<BTreeSet<PathBuf>>);
 
 impl NewPaths {
     pub fn add(&self, path: &Path) {
-        let mut paths = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = lock(&self.0);
         if paths.len() == MAX_PATHS {
             *paths = BTreeSet::from([PathBuf::from("/")]);
         }
@@ -25,7 +26,7 @@ impl NewPaths {
 
     /// Fails if one of the paths is in or above a private directory that has displaced a share. Forgets the paths.
     pub fn check(&self, connection: &Connection) -> Result<()> {
-        let paths = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let paths = std::mem::take(&mut *lock(&self.0));
         if paths.is_empty() {
             return Ok(());
         }

@@ -15,12 +15,13 @@ use kfs_sys::exposed::Exposed;
 use kfs_sys::text::{quoted, shown};
 use proto::Ino;
 use proto::message::{Mark, Outcome, View};
+use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -103,7 +104,7 @@ impl LossFinder {
 
     /// Keeps the unreported losses in a file, which the next mount reads if this one is killed.
     fn update_copy(&self) {
-        let mut has_copy = self.has_copy.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut has_copy = lock(&self.has_copy);
         let lines = as_lines(self.of_each_volume(|fs| fs.losses().unreported()));
         if !lines.is_empty() {
             self.write_note(&self.copy(), &lines);

@@ -1,13 +1,13 @@
 //! Has the helper produce events, one at a time, and holds the state from which the mount replies to the helper.
 
 use super::helper::{Helper, UNREACHABLE_ERRNO};
-use super::lock;
 use super::names::{KernelNames, Place};
 use super::script::{Event, EventKind, FileEvent, RACE_ERRNO, Script};
 use super::usage::{InodeMap, Usage};
 use kfs_fs::{Kernel, Stat};
 use kfs_sys::mountinfo::{self, MountIdentity};
 use proto::message::FileKind;
+use proto::mutex::lock;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -10,11 +10,11 @@ pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
 
 use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;
-pub use kfs_client::lock;
 use kfs_client::{CallError, Client, ExtensionError};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
 use proto::NamespaceId;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
+use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

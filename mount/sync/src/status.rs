@@ -11,7 +11,7 @@ pub mod relay;
 
 pub use questions::Question;
 
-use crate::events::{Events, Request, lock};
+use crate::events::{Events, Request};
 use crate::local::disk::is_in_mount;
 use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, with_path};
 use crate::privacy::Lookout;
@@ -25,6 +25,7 @@ use kfs_client::speed::Speed;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_sys::text::shown;
+use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -10,10 +10,11 @@
 //!   Only the timeout bounds further operations.
 //! * A caller in another pid namespace has tid 0 and cannot be watched, so only the timeout bounds its wait.
 
+use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -139,13 +140,13 @@ impl Watcher {
 
     /// How many operations are being watched.
     pub fn watched(&self) -> usize {
-        self.handle.shared.lock().waits.len()
+        lock(&self.handle.shared.state).waits.len()
     }
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.shared.lock().stopped = true;
+        lock(&self.shared.state).stopped = true;
         self.shared.changed.notify_all();
     }
 }
@@ -157,18 +158,13 @@ struct Remove<'a> {
 
 impl Drop for Remove<'_> {
     fn drop(&mut self) {
-        self.shared.lock().waits.remove(&self.key);
+        lock(&self.shared.state).waits.remove(&self.key);
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // The map is consistent after every step, so a poisoned lock is safe.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, tid: u32, wait: Wait) -> Option<u64> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.waits.len() >= WATCHED_MAX {
             return None;
         }
@@ -186,7 +182,7 @@ impl Shared {
     fn run(&self) {
         let mut after = 0;
         loop {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             while state.waits.is_empty() && !state.stopped {
                 state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
@@ -199,7 +195,7 @@ impl Shared {
             for tid in tids {
                 // This makes several system calls, so it runs without the lock.
                 let caller = Caller::inspect(tid);
-                self.lock().interrupt_waits(tid, &caller);
+                lock(&self.state).interrupt_waits(tid, &caller);
             }
             std::thread::sleep(ROUND);
         }

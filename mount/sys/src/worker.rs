@@ -1,7 +1,8 @@
 //! Worker threads for blocking tasks, so that callers only have to queue them.
 
+use proto::mutex::lock;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 /// Dropping the worker ends its threads. `T` is the task queue, which must bound its own size.
 pub struct Worker<T: Default> {
@@ -30,16 +31,12 @@ struct State<T> {
     is_stopped: bool,
 }
 
-impl<T> Queue<T> {
-    fn state(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+impl<T> Queue<T> {}
 
 impl<T> Tasks<T> {
     /// Changes the queue and wakes a thread.
     pub fn add(&self, add: impl FnOnce(&mut T)) {
-        add(&mut self.queue.state().tasks);
+        add(&mut lock(&self.queue.state).tasks);
         self.queue.changed.notify_one();
     }
 }
@@ -72,7 +69,7 @@ impl<T: Default + Send + 'static> Worker<T> {
         let waiting = self.queue.clone();
         std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             loop {
-                let mut state = waiting.state();
+                let mut state = lock(&waiting.state);
                 let task = loop {
                     match next(&mut state.tasks) {
                         Some(task) => break task,
@@ -90,7 +87,7 @@ impl<T: Default + Send + 'static> Worker<T> {
 
 impl<T: Default> Drop for Worker<T> {
     fn drop(&mut self) {
-        *self.queue.state() = State { tasks: T::default(), is_stopped: true };
+        *lock(&self.queue.state) = State { tasks: T::default(), is_stopped: true };
         self.queue.changed.notify_all();
     }
 }

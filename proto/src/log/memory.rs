@@ -5,9 +5,10 @@
 //! memory.
 
 use crate::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
+use crate::mutex::lock;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// A log that all its clones share.
@@ -149,7 +150,7 @@ fn check(topic: Topic, partition: u32) -> Result<(), LogError> {
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         // No update can panic halfway, so a poisoned state is still consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -4,7 +4,8 @@ use super::embedded::EmbeddedBroker;
 use super::kafka::{KafkaLog, KafkaSettings};
 use super::memory::MemoryLog;
 use super::*;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use crate::mutex::lock;
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Only a hung test reaches this timeout.
@@ -13,7 +14,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Every test holds this while it runs child processes.
 pub(super) fn lock_children() -> MutexGuard<'static, ()> {
     static CHILDREN: Mutex<()> = Mutex::new(());
-    CHILDREN.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&CHILDREN)
 }
 
 /// A mock broker that goes down binds its port again. It aborts the process if a forked child still has the old socket.

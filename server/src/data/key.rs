@@ -1,9 +1,10 @@
 //! Replaces a data directory's cluster key, and marks a replacement that is under way.
 
-use super::{DataDir, DataError, Identity, ServerFile, checksums, damaged, io, lock, read_recovery, write_new};
+use super::{DataDir, DataError, Identity, ServerFile, checksums, damaged, io, read_recovery, write_new};
 use anyhow::ensure;
 use proto::Epoch;
 use proto::keys::ClusterKey;
+use proto::mutex::lock;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, chown};

@@ -8,6 +8,7 @@
 
 use super::saved_hashes::{self, Hashes};
 use foldhash::quality::FixedState;
+use proto::mutex::lock;
 use redb::backends::FileBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend, StorageError};
 use std::fs::File;
@@ -17,7 +18,7 @@ use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// The advice that errors give for a damaged database.
 pub(crate) const REPAIR: &str = "copy the state of a running server with `kfs-server bootstrap`, or restore a backup \
@@ -84,8 +85,8 @@ fn open_with(
 
 impl Background {
     fn verify(&self, file: &VerifiedFile) {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        let pages = file.hashes().len();
+        let _turn = lock(&self.turn);
+        let pages = lock(&file.hashes).len();
         let mut starts = (0..pages).step_by(PAGES_PER_BACKGROUND_READ);
         if let Some(page) = starts.find_map(|first| file.changed_page_from(first)) {
             file.report_damage(page);
@@ -127,12 +128,8 @@ impl PageHash {
 }
 
 impl VerifiedFile {
-    fn hashes(&self) -> MutexGuard<'_, Hashes> {
-        self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_hash<T>(&self, page: usize, apply: impl FnOnce(&mut Option<PageHash>) -> T) -> T {
-        let mut hashes = self.hashes();
+        let mut hashes = lock(&self.hashes);
         if hashes.len() <= page {
             hashes.resize(page + 1, None);
         }
@@ -141,12 +138,12 @@ impl VerifiedFile {
 
     /// The first page of one background read that is unreadable or differs from its hash.
     fn changed_page_from(&self, first: usize) -> Option<usize> {
-        let known: Hashes = self.hashes().iter().skip(first).take(PAGES_PER_BACKGROUND_READ).copied().collect();
+        let known: Hashes = lock(&self.hashes).iter().skip(first).take(PAGES_PER_BACKGROUND_READ).copied().collect();
         let found = self.hash_pages(first, known.iter().rposition(Option::is_some)? + 1);
         let differing = (first..).zip(known).zip(found).filter(|((_, known), found)| known.is_some() && known != found);
         // A write forgets a page's hash first, so a second read under the lock cannot overlap one.
         differing.map(|((page, _), _)| page).find(|page| {
-            let hashes = self.hashes();
+            let hashes = lock(&self.hashes);
             hashes.get(*page).is_some_and(|known| known.is_some() && self.hash_pages(*page, 1) != [*known])
         })
     }
@@ -201,7 +198,7 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.hashes().truncate((len / PAGE_BYTES as u64) as usize);
+        lock(&self.0.hashes).truncate((len / PAGE_BYTES as u64) as usize);
         self.0.distrust_after(self.0.file.set_len(len))
     }
 
@@ -214,7 +211,7 @@ impl StorageBackend for Backend {
     }
 
     fn close(&self) -> io::Result<()> {
-        let hashes = std::mem::take(&mut *self.0.hashes());
+        let hashes = std::mem::take(&mut *lock(&self.0.hashes));
         if self.0.saves_hashes.load(Ordering::SeqCst)
             && let Err(error) = saved_hashes::save(&self.0.path, &hashes)
         {

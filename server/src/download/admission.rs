@@ -4,8 +4,9 @@
 //! beyond it are dropped, and the client retries them.
 
 use proto::SessionId;
+use proto::mutex::lock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The pending chunks that are divided among the downloading sessions.
 const MAX_PENDING_CHUNKS: usize = 4096;
@@ -27,14 +28,9 @@ pub(super) struct AdmissionSlot {
 }
 
 impl Admission {
-    fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, usize>> {
-        // Every update leaves the map consistent, so poisoning is harmless.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a slot, or returns `None` if the session is at its limit.
     pub fn admit(self: &Arc<Admission>, session: SessionId) -> Option<AdmissionSlot> {
-        let mut sessions = self.sessions();
+        let mut sessions = lock(&self.0);
         let pending = sessions.get(&session).copied().unwrap_or(0);
         let share = MAX_PENDING_CHUNKS / (sessions.len() + usize::from(pending == 0));
         if pending >= share.clamp(MIN_PER_SESSION, MAX_PER_SESSION) {
@@ -47,7 +43,7 @@ impl Admission {
 
 impl Drop for AdmissionSlot {
     fn drop(&mut self) {
-        let mut sessions = self.admission.sessions();
+        let mut sessions = lock(&self.admission.0);
         let left = sessions.remove(&self.session).unwrap_or(0).saturating_sub(1);
         if left > 0 {
             sessions.insert(self.session, left);
@@ -75,6 +71,6 @@ mod tests {
         assert!(admission.admit(session(0)).is_none());
         drop(all);
         assert!(admission.admit(session(0)).is_some());
-        assert!(admission.sessions().is_empty());
+        assert!(lock(&admission.0).is_empty());
     }
 }

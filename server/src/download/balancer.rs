@@ -5,8 +5,9 @@
 //! goes to the least loaded one, so a single busy partition also uses all servers.
 
 use proto::ServerId;
+use proto::mutex::lock;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -55,7 +56,7 @@ struct Standby {
 impl Balancer {
     /// Records another server's heartbeat. `is_ready` says that it is an up-to-date standby that understands forwarding.
     pub fn heartbeat(&self, server: ServerId, is_ready: bool, now: Instant) {
-        let standbys = &mut self.state().standbys;
+        let standbys = &mut lock(&self.0).standbys;
         standbys.retain(|_, standby| standby.load_bytes > 0 || now < standby.ready_until + MAX_BACKOFF);
         let standby = standbys.entry(server).or_insert(Standby {
             load_bytes: 0,
@@ -68,13 +69,13 @@ impl Balancer {
     }
 
     pub(super) fn has_standby(&self, now: Instant) -> bool {
-        self.state().standbys.values().any(|standby| now < standby.ready_until)
+        lock(&self.0).standbys.values().any(|standby| now < standby.ready_until)
     }
 
     /// Chooses the server for a batch, and adds `bytes` to its load until [`Balancer::release`]. This server takes
     /// every batch while its own load is below `busy_bytes`.
     pub(super) fn assign(&self, partition: u32, bytes: usize, busy_bytes: usize, now: Instant) -> Target {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let target = if state.local_load_bytes < busy_bytes { Target::Local } else { state.choose(partition, now) };
         if let Some(load) = state.load_mut(target) {
             *load += bytes;
@@ -83,14 +84,14 @@ impl Balancer {
     }
 
     pub(super) fn release(&self, target: Target, bytes: usize) {
-        if let Some(load) = self.state().load_mut(target) {
+        if let Some(load) = lock(&self.0).load_mut(target) {
             *load -= bytes;
         }
     }
 
     /// Records that a server has sent a whole batch.
     pub(super) fn succeeded(&self, target: Target, bytes: usize, latency: Duration, now: Instant) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let Target::Standby(server) = target else {
             state.local_latency = (3 * state.local_latency + latency.min(MAX_LATENCY_SAMPLE)) / 4;
             return;
@@ -109,18 +110,14 @@ impl Balancer {
 
     /// Passes a standby's partitions to the other servers for a while.
     pub(super) fn failed(&self, server: ServerId, reason: &str, now: Instant) {
-        if let Some(standby) = self.state().unsuspended(server, now) {
+        if let Some(standby) = lock(&self.0).unsuspended(server, now) {
             standby.suspend(server, reason, now);
         }
     }
 
     /// How long a standby may take. It grows with this server's latency, which shows the load on all of them.
     pub(super) fn timeout(&self) -> Duration {
-        2 * self.state().local_latency + TIMEOUT_MARGIN
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        2 * lock(&self.0).local_latency + TIMEOUT_MARGIN
     }
 }
 

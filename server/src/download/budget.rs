@@ -4,7 +4,8 @@
 
 use proto::SessionId;
 use proto::fair_queue::FairQueue;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 
 pub(super) struct Budget {
@@ -35,7 +36,7 @@ impl Budget {
     pub async fn take(self: &Arc<Budget>, session: SessionId, bytes: usize) -> Permit {
         let bytes = bytes.max(self.min_permit_bytes);
         let granted = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if state.used_bytes < self.limit_bytes {
                 state.used_bytes += bytes;
                 return Permit { budget: Some(self.clone()), bytes };
@@ -60,7 +61,7 @@ impl Budget {
     }
 
     fn admit(&self, released_bytes: usize) -> Vec<(usize, oneshot::Sender<Permit>)> {
-        let (mut state, mut admitted) = (self.state(), Vec::new());
+        let (mut state, mut admitted) = (lock(&self.state), Vec::new());
         state.used_bytes -= released_bytes;
         while state.used_bytes < self.limit_bytes
             && let Some((bytes, waiter)) = state.waiting.pop()
@@ -69,10 +70,6 @@ impl Budget {
             admitted.push((bytes, waiter));
         }
         admitted
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -112,7 +109,7 @@ mod tests {
             task.await.unwrap();
         }
         assert_eq!(*order.lock().unwrap(), [1, 10, 3]);
-        assert_eq!(budget.state().used_bytes, 0);
+        assert_eq!(lock(&budget.state).used_bytes, 0);
     }
 
     #[tokio::test]
@@ -127,7 +124,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
             drop(held);
-            assert_eq!(tasks.len() - budget.state().waiting.len(), expected, "{bytes} bytes each");
+            assert_eq!(tasks.len() - lock(&budget.state).waiting.len(), expected, "{bytes} bytes each");
         }
     }
 }

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use lru::LruCache;
 use proto::chunk::{BlockHashes, BlockSet, ChunkName};
 use proto::message::PartialDownload;
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// How many chunks have their block hashes cached: up to 8 GiB of content, in 36 MiB.
 const CACHED_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
@@ -25,10 +26,10 @@ impl Excerpts {
     /// Reads the blocks and returns the reply's payload. `None` if the caller must read the whole chunk, which also
     /// reports and repairs damage.
     pub async fn read(&self, packs: &Packs, name: &ChunkName, blocks: BlockSet) -> Option<Bytes> {
-        let cached = self.hashes().get(name).cloned();
+        let cached = lock(&self.hashes).get(name).cloned();
         let read = packs.read_blocks(name, blocks, cached).await?;
         let payload = [read.hashes.encode(), read.data].concat();
-        self.hashes().put(*name, read.hashes);
+        lock(&self.hashes).put(*name, read.hashes);
         Some(payload.into())
     }
 
@@ -40,12 +41,8 @@ impl Excerpts {
         let hashes = BlockHashes::of(content)?;
         let mut payload = hashes.encode();
         blocks.runs(content.len()).into_iter().for_each(|run| payload.extend_from_slice(&content[run]));
-        self.hashes().put(*name, Arc::new(hashes));
+        lock(&self.hashes).put(*name, Arc::new(hashes));
         Some(payload.into())
-    }
-
-    fn hashes(&self) -> MutexGuard<'_, LruCache<ChunkName, Arc<BlockHashes>>> {
-        self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

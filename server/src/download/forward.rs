@@ -13,11 +13,12 @@ use bytes::Bytes;
 use proto::chunk::{BlockSet, ChunkName};
 use proto::frame::{Frame, Kind, record_hash};
 use proto::log::Topic;
+use proto::mutex::lock;
 use proto::seal::{Context, Direction, Head, Key, open, seal};
 use proto::{NamespaceId, ServerId, SessionId, task};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -111,7 +112,7 @@ impl Forwarder {
                 });
             }
             Ok(Message::Done { batch, unsent }) => {
-                if let Some(waiter) = self.waiters().remove(&batch) {
+                if let Some(waiter) = lock(&self.waiters).remove(&batch) {
                     // The waiting task may have just timed out.
                     let _ = waiter.send(unsent);
                 }
@@ -170,7 +171,7 @@ impl Forwarder {
     async fn forward(&self, partition: u32, batch: Batch) -> Option<Vec<ChunkName>> {
         let record = self.encrypt(partition, &Message::Send(batch))?;
         let (id, started, (waiter, mut done)) = (record_hash(&record), Instant::now(), oneshot::channel());
-        self.waiters().insert(id, waiter);
+        lock(&self.waiters).insert(id, waiter);
         self.append(partition, record);
         // A burst of requests raises the timeout during the wait.
         while started.elapsed() < self.balancer.timeout() {
@@ -178,7 +179,7 @@ impl Forwarder {
                 return unsent.ok();
             }
         }
-        self.waiters().remove(&id);
+        lock(&self.waiters).remove(&id);
         None
     }
 
@@ -212,10 +213,6 @@ impl Forwarder {
     /// Appends a record without waiting. If it is lost, the active server times out and sends the chunks itself.
     fn append(&self, partition: u32, record: Bytes) {
         drop(self.serving.log.append(Topic::Reads, partition, record));
-    }
-
-    fn waiters(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

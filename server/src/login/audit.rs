@@ -5,10 +5,11 @@
 
 use proto::login::{CredentialId, HALF_STATE_MS};
 use proto::message::UserName;
+use proto::mutex::lock;
 use proto::seal::hash_of;
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// An unfinished login counts as failed after this time. The margin is for log time, in which challenges expire and
@@ -37,7 +38,7 @@ impl Audit {
             return;
         }
         let (key, who) = ((hash_of(ke1), attempt), identity(user, credential));
-        let mut attempts = self.attempts();
+        let mut attempts = lock(&self.attempts);
         if attempts.0.len() >= MAX_WATCHED {
             return tracing::warn!(target: "audit", "login attempt during a flood: {who}");
         }
@@ -48,27 +49,23 @@ impl Audit {
         let audit = self.clone();
         proto::task::spawn(async move {
             tokio::time::sleep(FINISH_WITHIN).await;
-            if let Some(who) = audit.attempts().0.remove(&key).flatten() {
+            if let Some(who) = lock(&audit.attempts).0.remove(&key).flatten() {
                 log_failure(&who, "wrong password or secret, or the client did not finish in time");
             }
         });
     }
 
     pub fn succeeded(&self, ke1: &[u8], attempt: [u8; 16], user: &UserName, credential: &CredentialId) {
-        self.attempts().0.entry((hash_of(ke1), attempt)).and_modify(|who| *who = None);
+        lock(&self.attempts).0.entry((hash_of(ke1), attempt)).and_modify(|who| *who = None);
         tracing::info!(target: "audit", "login: {}", identity(user, credential));
     }
 
     /// Logs the failure of the unfinished attempts that began with `ke1`.
     pub fn refused(&self, ke1: &[u8], reason: impl Display) {
-        let (first, mut attempts) = (hash_of(ke1), self.attempts());
+        let (first, mut attempts) = (hash_of(ke1), lock(&self.attempts));
         for who in attempts.0.range_mut((first, [0; 16])..=(first, [u8::MAX; 16])).filter_map(|(_, who)| who.take()) {
             log_failure(&who, &reason);
         }
-    }
-
-    fn attempts(&self) -> MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use lru::LruCache;
 use proto::bytes_lru::BytesLru;
 use proto::chunk::ChunkName;
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// The cache's capacity, including `ENTRY_BYTES` of overhead per chunk.
 const HOT_BYTES: usize = 64 << 20;
@@ -30,18 +31,14 @@ impl HotCache {
     }
 
     pub fn find(&self, name: &ChunkName) -> Option<Bytes> {
-        self.lock().kept.get(name).cloned()
+        lock(&self.0).kept.get(name).cloned()
     }
 
     /// Records a verified read from a pack, and caches the chunk if it was read recently.
     pub fn was_read(&self, name: ChunkName, content: &Bytes) {
-        let mut chunks = self.lock();
+        let mut chunks = lock(&self.0);
         if chunks.read_once.put(name, ()).is_some() {
             chunks.kept.insert(name, content.clone(), content.len() + ENTRY_BYTES);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Chunks> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,7 +1,8 @@
 //! Tracks disk operations in flight. A hung disk returns no error, so only their age reveals it.
 
+use proto::mutex::lock;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ pub(super) struct IoGuard<'a> {
 
 impl InFlightIo {
     pub fn begin(&self, timeout: Duration) -> IoGuard<'_> {
-        let mut operations = self.lock();
+        let mut operations = lock(&self.0);
         operations.last += 1;
         let number = operations.last;
         operations.since.insert(number, (Instant::now(), timeout));
@@ -38,7 +39,7 @@ impl InFlightIo {
 
     /// The age of the oldest overdue operation, once [`CONFIRMATION_DELAY`] has passed.
     pub fn overdue(&self, now: Instant) -> Option<Duration> {
-        let mut operations = self.lock();
+        let mut operations = lock(&self.0);
         let (&number, &(since, _)) = operations.since.iter().find(|(_, (since, timeout))| *since + *timeout <= now)?;
         let (_, seen) = operations.late.filter(|(late, _)| *late == number).unwrap_or((number, now));
         operations.late = Some((number, seen));
@@ -47,17 +48,13 @@ impl InFlightIo {
 
     /// The start of the oldest operation.
     pub fn oldest(&self) -> Option<Instant> {
-        self.lock().since.values().next().map(|(since, _)| *since)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Operations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).since.values().next().map(|(since, _)| *since)
     }
 }
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
-        self.of.lock().since.remove(&self.number);
+        lock(&self.of.0).since.remove(&self.number);
     }
 }
 

@@ -5,7 +5,8 @@
 
 use super::{PackError, WRITE_TIMEOUT};
 use crate::s3::reports_no_space;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,17 +29,17 @@ struct State {
 
 impl Uploads {
     pub fn begin(&self) {
-        self.lock().pending_since.get_or_insert_with(Instant::now);
+        lock(&self.0).pending_since.get_or_insert_with(Instant::now);
     }
 
     pub fn stored(&self) {
-        if std::mem::take(&mut *self.lock()).retry_at.is_some() {
+        if std::mem::take(&mut *lock(&self.0)).retry_at.is_some() {
             tracing::info!("no refused uploads remain");
         }
     }
 
     pub fn refused(&self, error: &PackError) {
-        let (mut state, now) = (self.lock(), Instant::now());
+        let (mut state, now) = (lock(&self.0), Instant::now());
         let is_retry = state.retry_at.replace(now + RETRY_INTERVAL).is_some();
         state.is_out_of_space = is_retry && reports_no_space(&error.to_string());
         if state.logged.is_none_or(|logged| now >= logged + LOG_INTERVAL) {
@@ -52,22 +53,18 @@ impl Uploads {
 
     /// The time until the next retry, or `None` unless the last upload was refused.
     pub fn retry_in(&self) -> Option<Duration> {
-        self.lock().retry_at.map(|at| at.saturating_duration_since(Instant::now()))
+        lock(&self.0).retry_at.map(|at| at.saturating_duration_since(Instant::now()))
     }
 
     pub fn is_refused(&self) -> bool {
-        self.lock().retry_at.is_some()
+        lock(&self.0).retry_at.is_some()
     }
 
     pub fn is_out_of_space(&self) -> bool {
-        self.lock().is_out_of_space
+        lock(&self.0).is_out_of_space
     }
 
     pub fn is_overdue(&self, now: Instant) -> bool {
-        self.lock().pending_since.is_some_and(|since| now >= since + WRITE_TIMEOUT)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).pending_since.is_some_and(|since| now >= since + WRITE_TIMEOUT)
     }
 }

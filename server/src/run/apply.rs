@@ -42,11 +42,12 @@ use kfs_machine::effect::{Effect, NotApplied, Urgency};
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, Consumer, LogError, Record, Sink, Topic};
 use proto::message::{DiskSpace, Outcome, ServerRecord};
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Position, ServerId, SessionId, task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -336,7 +337,7 @@ impl Drop for RecordSink {
     fn drop(&mut self) {
         {
             // This may run while a panic unwinds, so accept a poisoned lock.
-            let mut apply = self.0.apply.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut apply = lock(&self.0.apply);
             let State { has_ended, last_read_error, failed, .. } = &mut apply.state;
             if !*has_ended {
                 // Stop the server. Otherwise its heartbeats would continue without a consumer, and delay the failover.

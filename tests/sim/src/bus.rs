@@ -14,10 +14,11 @@ use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::frame::{self, Frame, HEADER_BYTES, Header};
 use proto::log::{LogError, Record, Topic};
+use proto::mutex::lock;
 use proto::seal::hash_of;
 use proto::simulation::Node;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
@@ -429,7 +430,7 @@ impl Bus {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Executes one event. Outages are compared with `due_us`, not `now_us`: the runtime's clock is coarse, so an event
@@ -612,8 +613,4 @@ impl std::fmt::Display for HeaderSummary<'_> {
             None => write!(f, "{bytes} bytes of no frame"),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

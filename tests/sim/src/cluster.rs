@@ -19,6 +19,7 @@ use proto::clock::Clock;
 use proto::log::{Log, Topic};
 use proto::login::DeviceCredential;
 use proto::message::UserName;
+use proto::mutex::lock;
 use proto::planted::Bug;
 use proto::simulation::{Node, Simulation, observe, plant};
 use server::ServerConfig;
@@ -26,7 +27,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -375,7 +376,7 @@ impl<'a> World<'a> {
         }
         for client in &mut self.clients {
             let Some(process) = &client.process else { continue };
-            let connected = process.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let connected = lock(&process.client).clone();
             if let Some(connected) = connected {
                 connected.drain(Duration::from_secs(120)).await;
                 let left = connected.unanswered();
@@ -689,7 +690,7 @@ async fn run_client(
                 continue;
             }
         };
-        *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
+        *lock(&place) = Some(client.clone());
         let work = loop {
             let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &wait_limit()).await else {
                 continue;

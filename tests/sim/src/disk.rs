@@ -7,13 +7,14 @@
 use super::objects::{self, SimObjects};
 use super::rng::Rng;
 use proto::message::DiskSpace;
+use proto::mutex::lock;
 use proto::simulation::Node;
 use redb::{Database, DatabaseError, StorageBackend};
 use server::disk::{Databases, Disk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 const PAGE_BYTES: usize = 4096;
 
@@ -389,8 +390,4 @@ fn pages_of(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::o
         done += part;
         Some((at / PAGE_BYTES as u64, from, range))
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,11 +10,12 @@ use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::message::{FileKind, Op, Outcome, PerResource, Piece, Quota, Refusal, Resource, Source, Upload};
+use proto::mutex::lock;
 use proto::simulation::Observation;
 use proto::{Position, SessionId, Time};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 thread_local! {
@@ -507,7 +508,7 @@ impl History {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

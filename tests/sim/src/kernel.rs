@@ -6,8 +6,9 @@ use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Fs, KernelInvalidation, Stat};
 use proto::message::Refusal;
+use proto::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -184,7 +185,7 @@ impl Kernel {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -16,6 +16,7 @@ use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::log::{Log, LogError};
 use proto::message::{DiskSpace, Quota, UserName};
+use proto::mutex::lock;
 use proto::simulation::Node;
 use server::admin::{Admin, epoch_of};
 use server::data::{DataError, Identity};
@@ -23,7 +24,7 @@ use server::replica::ReplicaTiming;
 use server::state_copy::receive::take;
 use server::{ServerConfig, ServerError, Tasks};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use stored::{check_equal, is_of_version, read_state};
 
@@ -318,7 +319,7 @@ impl Servers {
             async move {
                 let taken = take(&config, Arc::new(log), runtime, |_| {}).await;
                 let taken = taken.map(|_| ()).map_err(|error| error.to_string());
-                *outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(taken);
+                *lock(&outcome) = Some(taken);
             }
         });
         let activity = Activity::CopyingState(outcome);
@@ -345,7 +346,7 @@ impl Servers {
                     }
                 }
                 Activity::CopyingState(outcome) => {
-                    let outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner).take();
+                    let outcome = lock(outcome).take();
                     if let Some(taken) = outcome {
                         self.state_copy_finished(number, taken)?;
                     }

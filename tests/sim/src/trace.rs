@@ -2,8 +2,9 @@
 
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
+use proto::mutex::lock;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Shared by everything in one run. Clones write into the same trace.
 #[derive(Clone)]
@@ -76,6 +77,6 @@ impl Trace {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 }

@@ -11,9 +11,10 @@ use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, Fs, NewNode, ROOT, SetAttr, Stat};
 use proto::message::{FileKind, Refusal, RenameHow, XattrHow};
+use proto::mutex::lock;
 use proto::{Ino, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The timeout of one operation.
@@ -81,7 +82,7 @@ impl Work {
     pub async fn run(self, todo: StepQueue) {
         loop {
             let (step, left) = {
-                let mut todo = todo.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut todo = lock(&todo);
                 (todo.pop_front(), todo.len())
             };
             let Some(step) = step else { return };
@@ -499,7 +500,7 @@ impl Work {
 
     /// Registers a writer of the file. The first one starts a write span.
     fn add_writer(&self, ino: u64) {
-        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = lock(&self.writers);
         let writers = writers.entry(ino).or_default();
         if writers.now == 0 {
             (writers.write_span, writers.is_unknown) = (self.history.write_span(self.client, ino), false);
@@ -512,14 +513,14 @@ impl Work {
         let call = Box::pin(call);
         self.kernel.with_inode_lock(ino, async move {
             let done = call.await;
-            self.writers.lock().unwrap_or_else(PoisonError::into_inner).entry(ino).or_default().ever += 1;
+            lock(&self.writers).entry(ino).or_default().ever += 1;
             done
         })
     }
 
     /// Unregisters a writer. Returns the write span's index if the span has ended and all its written bytes are known.
     fn remove_writer(&self, ino: u64, is_known: bool) -> Option<usize> {
-        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = lock(&self.writers);
         let writers = writers.get_mut(&ino)?;
         (writers.now, writers.is_unknown) = (writers.now - 1, writers.is_unknown || !is_known);
         let write_span = (writers.now == 0 && !writers.is_unknown).then_some(writers.write_span)?;
@@ -529,11 +530,11 @@ impl Work {
     }
 
     fn all_writers(&self) -> BTreeMap<u64, LocalWriters> {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.writers).clone()
     }
 
     fn writers(&self, ino: u64) -> LocalWriters {
-        self.writers.lock().unwrap_or_else(PoisonError::into_inner).get(&ino).copied().unwrap_or_default()
+        lock(&self.writers).get(&ino).copied().unwrap_or_default()
     }
 }
 

@@ -5,10 +5,11 @@ use super::tools::Tools;
 use super::{Extras, Kafka, Listeners, PASSWORD, USER, addresses};
 use crate::Scratch;
 use anyhow::Result;
+use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 /// The environment variable that describes, in JSON, a broker that a parent process runs.
 pub(crate) const PARENT_BROKER_VAR: &str = "KFS_TEST_MANAGED_KAFKA";
@@ -63,7 +64,7 @@ impl ManagedKafka {
     /// The broker applies a change shortly after this returns.
     pub fn administer(&self, script: &str) -> Result<()> {
         let script = script.replace(&self.bootstrap, &self.admin_bootstrap);
-        let mut tools = self.tools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tools = lock(&self.tools);
         let (tools, _) = match &mut *tools {
             Some(started) => started,
             none => {

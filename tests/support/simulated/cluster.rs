@@ -12,6 +12,7 @@ use proto::log::memory::MemoryLog;
 use proto::log::{Layout, Log, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{DiskSpace, Quota, UserName};
+use proto::mutex::{read_lock, write_lock};
 use proto::simulation::Simulation;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
@@ -20,7 +21,7 @@ use server::limits::{Limits, limits, set_limits};
 use server::{ServerConfig, Tasks, data};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock, RwLock};
 use std::time::Duration;
 
 pub const ROUND_TRIP_MS: i64 = 100;
@@ -55,13 +56,13 @@ struct AmpleDisk;
 
 /// Runs `work` on a new thread with seeded randomness, virtual time and a scratch directory.
 pub fn simulate<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + Send) -> T {
-    let _shared = SPAWNING.read().unwrap_or_else(PoisonError::into_inner);
+    let _shared = read_lock(&SPAWNING);
     run_on_thread(seed, work)
 }
 
 /// [`simulate`] for work that starts processes.
 pub fn simulate_alone<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + Send) -> T {
-    let _exclusive = SPAWNING.write().unwrap_or_else(PoisonError::into_inner);
+    let _exclusive = write_lock(&SPAWNING);
     run_on_thread(seed, work)
 }
 

@@ -5,9 +5,10 @@ use proto::NamespaceId;
 use proto::chunk::{ContentError, ContentKey, SealedValue, ValuePurpose, WrappedKey, open_content, seal_content};
 use proto::keys::{NamespaceKey, ShareSecret};
 use proto::message::{ShareInfo, UserName};
+use proto::mutex::{read_lock, write_lock};
 use proto::seal::{Key, hash_of};
 use std::collections::BTreeMap;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{RwLock, RwLockReadGuard};
 
 /// Encrypts and decrypts a namespace's data.
 pub struct ContentKeys {
@@ -80,7 +81,7 @@ impl ContentKeys {
         if other.newest_generation() > self.newest_generation()
             && other.newest().fingerprint() == self.newest().fingerprint()
         {
-            self.generations.write().unwrap_or_else(PoisonError::into_inner).extend(other.generations().clone());
+            write_lock(&self.generations).extend(other.generations().clone());
         }
     }
 
@@ -133,7 +134,7 @@ impl ContentKeys {
     }
 
     fn generations(&self) -> RwLockReadGuard<'_, BTreeMap<u32, NamespaceKey>> {
-        self.generations.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.generations)
     }
 }
 

@@ -7,10 +7,11 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kfs_sys::text::quoted;
 use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
 use proto::message::{Role, ShareInfo, TransferProof, UserKey, UserName};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The limit on shares in `Trust::labels`. Further shares are refused, because the server could change an evicted
 /// label.
@@ -62,7 +63,7 @@ impl Trust {
     /// Fails if a share's creator, name or origin has changed. Callers find a share by its path and open it by its
     /// number, so the two must stay together.
     pub fn check_label(&self, share: &ShareInfo) -> Result<()> {
-        let mut labels = self.labels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut labels = lock(&self.labels);
         let label = (share.owner.clone(), share.name.clone(), share.origin);
         ensure!(
             labels.len() < MAX_LABELS || labels.contains_key(&share.namespace),
@@ -146,7 +147,7 @@ impl Trust {
 
     /// `None` unless the server has described a share with this number.
     pub fn describe(&self, namespace: NamespaceId, fingerprint: String) -> Option<ShareKey> {
-        let (owner, name, _) = self.labels.lock().unwrap_or_else(PoisonError::into_inner).get(&namespace)?.clone();
+        let (owner, name, _) = lock(&self.labels).get(&namespace)?.clone();
         let share = ShareInfo::new(namespace, owner, name, [0; 32]);
         let is_accepted = matches!(self.pinned(Subject::AcceptedShare(&share)), Ok(Some(it)) if it == fingerprint);
         Some(ShareKey { path: path(&share), fingerprint, is_accepted })
@@ -189,8 +190,7 @@ impl Trust {
     }
 
     fn pinned(&self, subject: Subject) -> Result<Option<String>> {
-        let unwritten =
-            self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).get(&subject.file_name()).cloned();
+        let unwritten = lock(&self.unwritten).get(&subject.file_name()).cloned();
         Ok(self.pins.as_ref().map_or(Ok(None), |pins| pins.read(subject))?.or(unwritten))
     }
 
@@ -214,7 +214,7 @@ impl Trust {
             Some(Err(error)) => tracing::info!("a key is pinned only until this program ends: {error:#}"),
             None => {}
         }
-        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner).insert(subject.file_name(), fingerprint.into());
+        lock(&self.unwritten).insert(subject.file_name(), fingerprint.into());
     }
 }
 

@@ -10,7 +10,7 @@ mod rebalance;
 mod routes;
 
 use crate::auth::Link;
-use crate::context::{ClientContext, lock};
+use crate::context::ClientContext;
 use crate::session::{Incoming, Session};
 use crate::transfer::Downloader;
 use crate::types::ConnectError;
@@ -19,6 +19,7 @@ use proto::frame::{Frame, Kind, frames};
 use proto::log::connection::Backoff;
 use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
 use proto::message::{Answer, PushBody, Refusal, Response, ShareInfo};
+use proto::mutex::lock;
 use proto::seal::{Context, Direction, Opened, open};
 use proto::{PushNo, RequestNo, inline, task};
 use routes::{Route, Routes};

@@ -3,7 +3,8 @@
 //! An outage repeats several faults whose messages differ only in numbers. Each is logged once.
 
 use crate::types::LastFault;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::Mutex;
 
 /// A fault is logged again if it recurs after this long.
 const QUIET_MS: u64 = 60_000;
@@ -46,7 +47,7 @@ impl FaultLog {
     }
 
     fn note_fault(&self, now_ms: u64, what: &str) -> bool {
-        let Faults { last, recent } = &mut *self.faults();
+        let Faults { last, recent } = &mut *lock(&self.0);
         recent.retain(|(_, at_ms)| now_ms < at_ms + QUIET_MS);
         let kind = without_numbers(what);
         let is_repeat = match recent.iter_mut().find(|(other, _)| *other == kind) {
@@ -76,7 +77,7 @@ impl FaultLog {
 
     /// Marks the current fault as resolved if that is due. Returns whether to log the recovery.
     fn resolve(&self, last_received_ms: u64) -> bool {
-        let last = &mut self.faults().last;
+        let last = &mut lock(&self.0).last;
         let Some(fault) =
             last.as_mut().filter(|fault| !fault.is_resolved && last_received_ms > fault.at_ms + RESOLVED_AFTER_MS)
         else {
@@ -86,14 +87,10 @@ impl FaultLog {
         fault.is_logged
     }
 
-    fn faults(&self) -> MutexGuard<'_, Faults> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// After a new session opens, the server's next message resolves the current fault, and any further fault is
     /// logged.
     pub fn session_replaced(&self) {
-        let mut faults = self.faults();
+        let mut faults = lock(&self.0);
         faults.recent.clear();
         if let Some(fault) = &mut faults.last {
             fault.at_ms = 0;
@@ -101,7 +98,7 @@ impl FaultLog {
     }
 
     pub fn current(&self, now_ms: u64) -> Option<LastFault> {
-        let faults = self.faults();
+        let faults = lock(&self.0);
         let last = faults.last.as_ref().filter(|fault| !fault.is_resolved && fault.at_ms > 0);
         last.map(|fault| LastFault { what: fault.what.clone(), ago_ms: now_ms.saturating_sub(fault.at_ms) })
     }

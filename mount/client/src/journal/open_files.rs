@@ -6,12 +6,13 @@
 use super::{SUFFIX, has_tag};
 use proto::Ino;
 use proto::message::FeedRequest;
+use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 const EXTENSION: &str = "open";
 const SLOT_BYTES: usize = 8;
@@ -60,7 +61,7 @@ impl OpenFiles {
     /// Reads the lists whose journals this client holds, or that have no journal any more.
     pub(super) fn adopt(&self, dir: &Path, tag: &str, holds: impl Fn(&Path) -> bool) {
         let Ok(entries) = fs::read_dir(dir) else { return };
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         for path in entries.flatten().map(|entry| entry.path()) {
             let journal = path.with_extension(SUFFIX);
             let is_list = has_tag(&path, tag) && path.extension().is_some_and(|end| end == EXTENSION);
@@ -83,7 +84,7 @@ impl OpenFiles {
     /// Lists a file as open. Returns `None` if the list is full or cannot be written. The journal warns about such a
     /// disk.
     pub(crate) fn add(&self, ino: Ino) -> Option<OpenSlot> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if state.file.is_none() && !state.is_closed {
             state.file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&state.path).ok();
         }
@@ -101,23 +102,23 @@ impl OpenFiles {
 
     /// Whether an earlier mount may have left files that need a close report.
     pub(crate) fn has_adopted(&self) -> bool {
-        !self.state().adopted_lists.is_empty()
+        !lock(&self.0).adopted_lists.is_empty()
     }
 
     /// Whether earlier mounts left files open, until the server knows of them.
     pub(crate) fn has_abandoned(&self) -> bool {
-        !self.state().abandoned.is_empty()
+        !lock(&self.0).abandoned.is_empty()
     }
 
     /// The known files that earlier mounts left open.
     pub(crate) fn abandoned(&self) -> Vec<Ino> {
-        self.state().abandoned.range(..NEW_FILE).copied().collect()
+        lock(&self.0).abandoned.range(..NEW_FILE).copied().collect()
     }
 
     /// The requests that report the files that earlier mounts left open. This client has opened those in `writing`
     /// since.
     pub(crate) fn reports(&self, mut writing: Vec<Ino>) -> Vec<FeedRequest> {
-        let mut files = self.state().abandoned.clone();
+        let mut files = lock(&self.0).abandoned.clone();
         let unknown = files.split_off(&NEW_FILE);
         let mut reports = OpenFiles::reports_of(&Vec::from_iter(files));
         if !unknown.is_empty() {
@@ -133,7 +134,7 @@ impl OpenFiles {
 
     /// Deletes the earlier mounts' lists, unless the journal is closed: the next client then needs them.
     pub(crate) fn forget_abandoned(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if !state.is_closed {
             state.abandoned.clear();
             state.adopted_lists.drain(..).for_each(|path| remove_list(&path));
@@ -142,21 +143,17 @@ impl OpenFiles {
 
     /// Closes the list, and deletes it unless its journal remains.
     pub(super) fn close(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         state.is_closed = true;
         if state.file.take().is_some() && !state.path.with_extension(SUFFIX).exists() {
             remove_list(&state.path);
         }
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for OpenSlot {
     fn drop(&mut self) {
-        let mut state = self.list.state();
+        let mut state = lock(&self.list.0);
         if let Some(file) = &state.file {
             // At worst, a stale slot turns a close into a rescan.
             let _ = file.write_all_at(&[0; SLOT_BYTES], self.offset);

@@ -4,12 +4,13 @@
 
 use proto::bytes_lru::BytesLru;
 use proto::message::{FileKind, Op};
+use proto::mutex::lock;
 use proto::{Ino, Name};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// The size of each of the two tables, which is about 25,000 names.
 const INDEX_BYTES: usize = 4 << 20;
@@ -48,7 +49,7 @@ impl Default for NameIndex {
 
 impl NameIndex {
     pub fn note(&self, dir: Ino, name: &[u8], ino: Ino, kind: FileKind) {
-        let Tables { dirs, files } = &mut *self.tables();
+        let Tables { dirs, files } = &mut *lock(&self.0);
         let table = if kind == FileKind::Dir { dirs } else { files };
         if table.get(&ino).is_none_or(|known| (known.0, known.1.as_bytes()) != (dir, name))
             && let Ok(owned) = Name::new(name)
@@ -59,7 +60,7 @@ impl NameIndex {
 
     /// An inode's directory and name.
     pub fn get(&self, ino: Ino) -> Option<(Ino, Name)> {
-        self.tables().get(ino).cloned()
+        lock(&self.0).get(ino).cloned()
     }
 
     pub fn links(&self, op: &Op) -> Links {
@@ -71,7 +72,7 @@ impl NameIndex {
     }
 
     fn links_of(&self, inodes: impl IntoIterator<Item = Ino>) -> Links {
-        let (mut tables, mut links) = (self.tables(), Links(Vec::with_capacity(USUAL_LINKS_BYTES)));
+        let (mut tables, mut links) = (lock(&self.0), Links(Vec::with_capacity(USUAL_LINKS_BYTES)));
         for mut ino in inodes {
             while !is_root(ino)
                 && links.get(ino).is_none()
@@ -82,10 +83,6 @@ impl NameIndex {
             }
         }
         links
-    }
-
-    fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,9 +9,10 @@
 use super::table::Leases;
 use foldhash::{HashMap, HashSet};
 use proto::message::Lease;
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long the kernel may cache an entry. A recall waits this long if the invalidation blocks, as it does during a
@@ -131,7 +132,7 @@ impl KernelEntries {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // After any step, the table lists at least the entries that the kernel has, so a panic leaves it safe.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 }
 

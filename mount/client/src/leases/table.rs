@@ -10,10 +10,11 @@ use foldhash::HashMap;
 use lru::LruCache;
 use proto::Position;
 use proto::message::Lease;
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// How long leases last from the sending of the last acknowledged request. The server counts 2 s more, from its
 /// admission.
@@ -315,7 +316,7 @@ impl Leases {
 impl Leases {
     fn table(&self) -> MutexGuard<'_, Table> {
         // An interrupted step leaves no lease that the server has not granted, so the table is safe after a panic.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 }
 

@@ -8,11 +8,12 @@ mod reader;
 pub use crate::transfer::Throttle;
 pub use reader::{ExtentReader, MAX_WINDOW};
 
-use crate::{CallError, Client, KeyError, Partial, Reader, SealedContent, WaitLimit, lock};
+use crate::{CallError, Client, KeyError, Partial, Reader, SealedContent, WaitLimit};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, FutureExt, TryFutureExt};
 use proto::chunk::{ChunkName, INLINE_BYTES, SEALED_MAX_BYTES, SEALED_OVERHEAD_BYTES, WrappedKey};
 use proto::message::{Piece, Source};
+use proto::mutex::lock;
 use std::future::ready;
 use std::ops::Range;
 use tokio::time::Instant;

@@ -1,10 +1,10 @@
 //! The client's state that the filesystem needs during and after an outage.
 
 use crate::Client;
-use crate::context::lock;
 use crate::core::Core;
 use crate::journal::NameIndex;
 use proto::clock::monotonic_ms;
+use proto::mutex::lock;
 use proto::{Ino, SessionId};
 use std::time::Duration;
 

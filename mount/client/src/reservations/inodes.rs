@@ -2,10 +2,10 @@
 //!
 //! The numbers outlive the session but not the epoch, because the log may have lost their allocation.
 
-use crate::context::lock;
 use crate::session::Session;
 use crate::types::Reply;
 use proto::message::{Outcome, SessionOp};
+use proto::mutex::lock;
 use proto::{Epoch, Ino, task};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

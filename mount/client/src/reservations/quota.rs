@@ -6,12 +6,12 @@
 //! A ledger stays locked until the request that changes it is submitted, so the server sees the changes in its order.
 
 use super::ledger::{Ledger, ReserveRequest};
-use crate::context::lock;
 use crate::session::{QuotaListener, Session, Submitted};
 use crate::types::{CallError, Reply, RequestOptions};
 use bytes::Bytes;
 use proto::clock::monotonic_ms;
 use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
+use proto::mutex::lock;
 use proto::task;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};

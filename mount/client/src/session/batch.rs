@@ -4,11 +4,11 @@
 
 use super::Session;
 use super::waiter::{Caller, Submitted};
-use crate::context::lock;
 use crate::core::{Entry, Waiter};
 use bytes::Bytes;
 use proto::clock::monotonic_ms;
 use proto::message::{Extension, Op};
+use proto::mutex::lock;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;

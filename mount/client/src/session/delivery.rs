@@ -4,9 +4,9 @@
 
 use super::waiter::Caller;
 use crate::auth::ContentKeys;
-use crate::context::lock;
 use crate::types::{CallError, Reply};
 use proto::message::{Listing, Outcome};
+use proto::mutex::lock;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 

@@ -1,11 +1,11 @@
 //! Counts the handles that are open for writing, and reports their files when the server asks.
 
 use super::waiter::Caller;
-use crate::context::lock;
 use crate::core::Entry;
 use crate::journal::OpenSlot;
 use proto::Ino;
 use proto::message::{Extension, Lease, Notification, Preflight, Relocate};
+use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

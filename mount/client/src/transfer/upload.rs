@@ -5,7 +5,7 @@
 
 use super::window::Window;
 use crate::auth::{Link, SealedContent};
-use crate::context::{ClientContext, lock};
+use crate::context::ClientContext;
 use crate::core::content::referenced_chunks;
 use crate::journal::Journal;
 use crate::types::CallError;
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use proto::chunk::{self, ChunkName};
 use proto::log::{LogError, Topic};
 use proto::message::Op;
+use proto::mutex::lock;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};

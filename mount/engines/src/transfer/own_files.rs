@@ -5,13 +5,14 @@
 //! Secrets are also recognised by content, which covers copies.
 
 use kfs_sys::text::shown;
+use proto::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 /// Holds the pairing, state and trash of a synced folder.
@@ -109,7 +110,7 @@ impl Exclusions {
 
     /// Whether this local entry is one of kfs's own files, under any name.
     pub fn has_file(&self, meta: &Metadata) -> bool {
-        let (found, latest) = (Identity::of(meta), self.latest.lock().unwrap_or_else(PoisonError::into_inner));
+        let (found, latest) = (Identity::of(meta), lock(&self.latest));
         self.identities.iter().chain(latest.values()).any(|identity| *identity == found)
     }
 
@@ -123,7 +124,7 @@ impl Exclusions {
     /// Notes the local entry at `path`, so that a secret stays excluded if it is saved and then moved.
     pub fn observe(&self, path: &Path, meta: &Metadata) {
         if self.paths.contains_key(path) {
-            self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), Identity::of(meta));
+            lock(&self.latest).insert(path.to_owned(), Identity::of(meta));
         }
     }
 

@@ -7,9 +7,10 @@ use bytes::Bytes;
 use kfs_client::WaitLimit;
 use lru::LruCache;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 pub const MAX_HEAD_BYTES: u64 = CHUNK_BYTES as u64 / 2;
 const MAX_HEADS: NonZeroUsize = NonZeroUsize::new(64).unwrap();
@@ -27,7 +28,7 @@ impl Heads {
     }
 
     fn of(&self, name: ChunkName) -> Arc<tokio::sync::Mutex<Bytes>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(name, Arc::default).clone()
+        lock(&self.cached).get_or_insert(name, Arc::default).clone()
     }
 }
 

@@ -10,10 +10,11 @@
 use super::Chunks;
 use crate::context::MergeFrom;
 use kfs_client::content::inline_piece;
-use kfs_client::{Submitted, lock, part};
+use kfs_client::{Submitted, part};
 use proto::Ino;
 use proto::chunk::ChunkName;
 use proto::message::{Op, StoredExtent, Upload};
+use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;

@@ -7,9 +7,10 @@ use crate::context::{Extent, Part};
 use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::content::{ChunkPart, read_blocks};
-use kfs_client::{Reader, WaitLimit, lock};
+use kfs_client::{Reader, WaitLimit};
 use lru::LruCache;
 use proto::chunk::ChunkName;
+use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 

@@ -2,9 +2,10 @@
 
 use crate::error::FsError;
 use proto::Ino;
+use proto::mutex::lock;
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Background errors, reported as Linux does with `errseq_t`. Each open handle gets the latest error once from a write
 /// or fsync. Until then every close reports it too, because the closing process may not be the writer.
@@ -94,7 +95,7 @@ const MAX_NOTES: usize = 64;
 impl Losses {
     /// Adds a loss in words. Returns `false` if it is listed already and not reported yet.
     pub(super) fn note(&self, what: &str) -> bool {
-        let mut notes = self.notes();
+        let mut notes = lock(&self.notes);
         notes.retain(|note| note.what != what || !note.is_reported);
         let is_new = notes.iter().all(|note| note.what != what);
         if is_new {
@@ -105,7 +106,7 @@ impl Losses {
 
     /// Adds one reason to call a file incomplete.
     pub(crate) fn note_incomplete(&self, ino: Ino, what: String) {
-        let mut notes = self.notes();
+        let mut notes = lock(&self.notes);
         let earlier = notes.iter().position(|note| note.is_about(ino)).and_then(|at| notes.remove(at));
         let reasons = earlier.filter(|note| !note.is_reported).and_then(|note| note.incomplete).map_or(0, |(_, n)| n);
         push_note(&mut notes, Note { what, incomplete: Some((ino, reasons + 1)), is_reported: false });
@@ -113,7 +114,7 @@ impl Losses {
 
     /// Removes this many reasons to call a file incomplete, and the note with the last one.
     pub(crate) fn withdraw(&self, ino: Ino, reasons: u64) {
-        self.notes().retain_mut(|note| match &mut note.incomplete {
+        lock(&self.notes).retain_mut(|note| match &mut note.incomplete {
             Some((of, left)) if *of == ino => {
                 *left = left.saturating_sub(reasons);
                 *left > 0
@@ -124,7 +125,7 @@ impl Losses {
 
     /// Replaces the words of the notes on incomplete files, whose paths may have changed.
     pub(crate) fn reword(&self, describe: impl Fn(Ino) -> String) {
-        for note in self.notes().iter_mut() {
+        for note in lock(&self.notes).iter_mut() {
             if let Some((ino, _)) = note.incomplete {
                 note.what = describe(ino);
             }
@@ -132,18 +133,18 @@ impl Losses {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.count() == 0 && self.notes().is_empty()
+        self.count() == 0 && lock(&self.notes).is_empty()
     }
 
     /// The latest losses in words.
     pub fn described(&self) -> Vec<String> {
-        self.notes().iter().map(|note| note.what.clone()).collect()
+        lock(&self.notes).iter().map(|note| note.what.clone()).collect()
     }
 
     /// What [`Self::take_unreported`] would return.
     #[doc(hidden)]
     pub fn unreported(&self) -> Vec<String> {
-        self.notes().iter().filter(|note| !note.is_reported).map(|note| note.what.clone()).collect()
+        lock(&self.notes).iter().filter(|note| !note.is_reported).map(|note| note.what.clone()).collect()
     }
 
     /// Those of [`Self::described`] that are new since the last call.
@@ -151,41 +152,33 @@ impl Losses {
         // Each failure has a note too.
         let _ = self.report();
         let take = |note: &mut Note| (!std::mem::replace(&mut note.is_reported, true)).then(|| note.what.clone());
-        self.notes().iter_mut().filter_map(take).collect()
+        lock(&self.notes).iter_mut().filter_map(take).collect()
     }
 
     /// Records a failure for the volume, and returns it for the file's own record.
     pub fn record(&self, failure: FsError) -> FsError {
-        self.failures().add(failure.clone());
+        lock(&self.failures).add(failure.clone());
         failure
     }
 
     pub fn count(&self) -> u64 {
-        self.failures().count
+        lock(&self.failures).count
     }
 
     /// The last failure, if there has been one since [`Self::count`] returned `count`.
     pub fn since(&self, count: u64) -> Option<FsError> {
-        let failures = self.failures();
+        let failures = lock(&self.failures);
         failures.last().filter(|_| failures.count > count).cloned()
     }
 
     pub fn has_unreported(&self) -> bool {
-        self.failures().unreported().is_some() || self.notes().iter().any(|note| !note.is_reported)
+        lock(&self.failures).unreported().is_some() || lock(&self.notes).iter().any(|note| !note.is_reported)
     }
 
     /// Fails if there has been a failure since the last call.
     pub fn report(&self) -> Result<(), FsError> {
-        let mut failures = self.failures();
+        let mut failures = lock(&self.failures);
         FailureCursor::new(&failures).report(&mut failures)
-    }
-
-    fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn notes(&self) -> MutexGuard<'_, VecDeque<Note>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,8 +10,9 @@
 //! * Either all handles on an inode bypass the cache or none does, so a handle opened meanwhile bypasses it too. Pages
 //!   mapped meanwhile are invalidated after each write.
 
+use proto::mutex::lock;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,7 +27,7 @@ pub struct CreateRate(Mutex<VecDeque<Instant>>);
 impl CreateRate {
     /// Records a create. Returns whether the rate is high enough for the bypass.
     pub fn record(&self, now: Instant) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.0);
         let first = if last.len() == MIN_CREATES { last.pop_front() } else { None };
         last.push_back(now);
         first.is_some_and(|first| now.duration_since(first) <= WINDOW)

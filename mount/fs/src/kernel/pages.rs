@@ -2,13 +2,13 @@
 
 use super::KernelCache;
 use crate::error::FsError;
-use foldhash::HashMap;
 use kfs_client::{Reply, WaitLimit};
 use proto::bytes_lru::BytesLru;
 use proto::message::Lease;
+use proto::mutex::lock;
 use proto::{Ino, Position};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -55,19 +55,19 @@ impl PagesDropped {
 impl KernelCache {
     /// Whether the kernel's pages are of this version.
     fn has_pages_of(&self, ino: Ino, version: Position) -> bool {
-        let mut pages = self.pages();
+        let mut pages = lock(&self.pages);
         pages.get(&ino).is_some_and(|known| known.version == version && known.dropped.is_confirmed())
     }
 
     /// Records that all the kernel's pages of the inode have this version.
     pub fn set_pages_version(&self, ino: Ino, version: Position) {
         let dropped = PagesDropped(Arc::new(AtomicBool::new(true)));
-        self.pages().insert(ino, KernelPages { version, dropped }, PAGE_ENTRY_BYTES);
+        lock(&self.pages).insert(ino, KernelPages { version, dropped }, PAGE_ENTRY_BYTES);
     }
 
     /// Decides whether an open of this version keeps the kernel's pages. Also returns the flag that confirms a drop.
     pub fn open_pages(&self, ino: Ino, version: Position) -> (Pages, PagesDropped) {
-        let mut pages = self.pages();
+        let mut pages = lock(&self.pages);
         if let Some(known) = pages.get(&ino).filter(|known| known.version == version) {
             let pages = if known.dropped.is_confirmed() { Pages::Keep } else { Pages::Drop };
             return (pages, known.dropped.clone());
@@ -79,7 +79,7 @@ impl KernelCache {
 
     /// Advances the pages' version after this mount's own change, which the pages already reflect.
     pub fn advance_pages_version(&self, ino: Ino, before: Option<Position>, now: Position) {
-        let mut pages = self.pages();
+        let mut pages = lock(&self.pages);
         match (pages.get(&ino), before) {
             (Some(known), Some(before)) if known.version == before => known.version = now,
             _ => drop(pages.remove(&ino)),
@@ -88,20 +88,16 @@ impl KernelCache {
 
     /// Makes the next open drop the inode's pages.
     fn forget_pages_version(&self, ino: Ino) {
-        self.pages().remove(&ino);
+        lock(&self.pages).remove(&ino);
     }
 
     pub fn forget_all_pages_versions(&self) {
-        *self.pages() = BytesLru::new(PAGES_BYTES);
-    }
-
-    fn pages(&self) -> MutexGuard<'_, BytesLru<Ino, KernelPages>> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.pages) = BytesLru::new(PAGES_BYTES);
     }
 
     pub fn content_invalidated(&self, ino: Ino) {
         self.forget_pages_version(ino);
-        if self.open_inodes().contains_key(&ino) {
+        if lock(&self.open).contains_key(&ino) {
             self.inval_pages(ino);
         }
     }
@@ -114,7 +110,7 @@ impl KernelCache {
         if reply.granted.iter().any(|(lease, _)| *lease == Lease::Content(ino)) {
             return;
         }
-        let Some(is_expiry_scheduled) = self.open_inodes().get(&ino).cloned() else { return };
+        let Some(is_expiry_scheduled) = lock(&self.open).get(&ino).cloned() else { return };
         if is_expiry_scheduled.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -163,14 +159,10 @@ impl KernelCache {
 
     /// Marks a file as open, so that its stale pages are invalidated at once instead of at the next open.
     pub fn file_opened(&self, ino: Ino) {
-        self.open_inodes().insert(ino, Arc::default());
+        lock(&self.open).insert(ino, Arc::default());
     }
 
     pub fn file_closed(&self, ino: Ino) {
-        self.open_inodes().remove(&ino);
-    }
-
-    fn open_inodes(&self) -> MutexGuard<'_, HashMap<Ino, Arc<AtomicBool>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open).remove(&ino);
     }
 }

@@ -22,7 +22,8 @@ use plan::{Link, Planner, Prefetch};
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
 use proto::clock::monotonic_ms;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::{Arc, Mutex};
 
 pub use plan::Usage;
 
@@ -38,16 +39,12 @@ pub struct FilePrefetcher {
 
 impl FilePrefetcher {
     pub fn usage(&self) -> Usage {
-        self.planner().usage()
+        lock(&self.planner).usage()
     }
 
     /// Records that a program has closed a large file after reading its first `prefix` bytes.
     pub fn closed(&self, size: u64, prefix: u64) {
-        self.planner().closed(size, prefix);
-    }
-
-    fn planner(&self) -> MutexGuard<'_, Planner> {
-        self.planner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.planner).closed(size, prefix);
     }
 }
 
@@ -64,17 +61,17 @@ impl Lookahead {
     /// Records an open, which `is_miss` if it had to send its own request.
     pub(super) fn prefetch_after_open(self: &Arc<Self>, ino: Ino, wants_data: bool, is_miss: bool) {
         let Some(file) = self.meta.file(ino) else { return };
-        let Some(due) = self.files.planner().opened(file, wants_data, is_miss) else { return };
+        let Some(due) = lock(&self.files.planner).opened(file, wants_data, is_miss) else { return };
         let link = self.link();
-        let prefetch = self.files.planner().plan(&*self.meta, file, due, &link, monotonic_ms());
+        let prefetch = lock(&self.files.planner).plan(&*self.meta, file, due, &link, monotonic_ms());
         self.start_prefetch(prefetch);
     }
 
     /// Records that a large file has been read up to `end`.
     pub(super) fn prefetch_after_read(self: &Arc<Self>, ino: Ino, end: u64) {
-        if self.files.planner().is_current(ino) {
+        if lock(&self.files.planner).is_current(ino) {
             let link = self.link();
-            let prefetch = self.files.planner().read(ino, end, &link);
+            let prefetch = lock(&self.files.planner).read(ino, end, &link);
             self.start_prefetch(prefetch);
         }
     }

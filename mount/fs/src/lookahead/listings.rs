@@ -15,11 +15,12 @@ use bytes::Bytes;
 use kfs_client::{Submitted, WaitLimit};
 use lru::LruCache;
 use proto::message::{Lease, Op, View};
+use proto::mutex::lock;
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -58,18 +59,14 @@ pub struct RequestGuard {
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.all.table().remove(&self.ino);
+        lock(&self.all.0).remove(&self.ino);
     }
 }
 
 impl InFlight {
-    fn table(&self) -> MutexGuard<'_, BTreeMap<Ino, watch::Receiver<()>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a request. Returns `None` if the inode already has a request in flight.
     pub fn begin(&self, ino: Ino) -> Option<RequestGuard> {
-        match self.table().entry(ino) {
+        match lock(&self.0).entry(ino) {
             Entry::Occupied(_) => None,
             Entry::Vacant(free) => {
                 let (done, completion) = watch::channel(());
@@ -80,16 +77,16 @@ impl InFlight {
     }
 
     pub fn count(&self) -> usize {
-        self.table().len()
+        lock(&self.0).len()
     }
 
     pub fn contains(&self, ino: Ino) -> bool {
-        self.table().contains_key(&ino)
+        lock(&self.0).contains_key(&ino)
     }
 
     /// Waits for the inode's request in flight. Returns whether there was one.
     pub async fn wait(&self, ino: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
-        let completion = self.table().get(&ino).cloned();
+        let completion = lock(&self.0).get(&ino).cloned();
         let Some(mut completion) = completion else { return Ok(false) };
         // No value is ever sent; the wait ends when the guard drops the sender.
         let _ = timeout.wait(completion.changed()).await?;
@@ -138,16 +135,6 @@ impl Default for ListingPrefetcher {
     }
 }
 
-impl ListingPrefetcher {
-    fn budgets(&self) -> MutexGuard<'_, LruCache<Ino, PageBudget>> {
-        self.budgets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn walk(&self) -> MutexGuard<'_, Walk> {
-        self.walk.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Lookahead {
     /// Prefetches a page of the directory after a lookup miss.
     ///
@@ -166,7 +153,7 @@ impl Lookahead {
         // A mount that fills the directory pauses only briefly for readers, so retry as soon as there is a lease.
         let may_be_paused = self.meta.has_bursts() && self.meta.dir_lease(dir).is_some();
         let (limit, request_guard) = {
-            let mut budgets = self.listings.budgets();
+            let mut budgets = lock(&self.listings.budgets);
             let now = Instant::now();
             let budget = budgets.get_or_insert_mut(dir, || PageBudget::new(now, 0));
             let has_expired = now > budget.until || (budget.is_unleased && may_be_paused);
@@ -174,7 +161,7 @@ impl Lookahead {
                 return None;
             }
             let request_guard = self.listings.in_flight.begin(dir)?;
-            self.listings.walk().record_lookup(dir, self.meta.parent(dir));
+            lock(&self.listings.walk).record_lookup(dir, self.meta.parent(dir));
             if has_expired {
                 budget.restart(now);
             }
@@ -207,7 +194,7 @@ impl Lookahead {
                 lookahead.continue_walk(dir);
             }
             let is_cached = !matches!(lookahead.meta.cached_coverage(dir), Coverage::Nothing);
-            if !is_cached && let Some(budget) = lookahead.listings.budgets().get_mut(&dir) {
+            if !is_cached && let Some(budget) = lock(&lookahead.listings.budgets).get_mut(&dir) {
                 let until = Instant::now() + backoff(UNLEASED_RETRY_AFTER, budget.failures);
                 *budget = PageBudget { pages: MAX_PAGES, until, is_unleased, ..*budget };
             }
@@ -238,7 +225,7 @@ impl Lookahead {
     /// Records a lookup that hit the cache. A hit in a prefetched directory advances the tree walk.
     pub(super) fn record_lookup(self: &Arc<Self>, dir: Ino) {
         {
-            let mut walk = self.listings.walk();
+            let mut walk = lock(&self.listings.walk);
             if !walk.is_unread(dir) {
                 return;
             }
@@ -250,7 +237,7 @@ impl Lookahead {
     /// Records that a program starts to list a directory, and prefetches the next directories of its tree walk.
     pub fn record_listing(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
-            let mut walk = self.listings.walk();
+            let mut walk = lock(&self.listings.walk);
             let parent = self.meta.parent(dir);
             // A listing that was cached without a prefetch is no reason to prefetch more.
             if was_known && !walk.is_unread(dir) {
@@ -270,13 +257,13 @@ impl Lookahead {
 
     fn queue_subdirs(&self, dir: Ino) {
         let dirs = self.meta.cached_subdirs(dir, MAX_CANDIDATES, |_, ino| ino);
-        self.listings.walk().add_subdirs(dir, &dirs);
+        lock(&self.listings.walk).add_subdirs(dir, &dirs);
     }
 
     /// Requests the listings that the walk will need next.
     fn prefetch_due(self: &Arc<Self>) {
         loop {
-            let due = self.listings.walk().take_due();
+            let due = lock(&self.listings.walk).take_due();
             if due.is_empty() {
                 return;
             }
@@ -284,7 +271,7 @@ impl Lookahead {
             let begin = |dir: &Ino| Some((*dir, self.listings.in_flight.begin(*dir)?));
             let (known, unknown): (Vec<_>, Vec<_>) =
                 due.iter().filter_map(begin).partition(|(dir, _)| self.is_listed(*dir));
-            self.listings.walk().finish_requests(due.len() - unknown.len());
+            lock(&self.listings.walk).finish_requests(due.len() - unknown.len());
             // These directories are cached, but their subdirectories may not be.
             known.iter().for_each(|(dir, _)| self.queue_subdirs(*dir));
             if !unknown.is_empty() {
@@ -295,7 +282,7 @@ impl Lookahead {
 
     /// Requests listings together, or separately if they are likely to wait for another mount.
     fn prefetch_listings(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
-        let is_shared = self.listings.walk().is_shared;
+        let is_shared = lock(&self.listings.walk).is_shared;
         if is_shared { self.list_each(requested) } else { self.list_together(requested) }
     }
 
@@ -303,7 +290,7 @@ impl Lookahead {
     /// separately.
     fn list_together(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let dirs = requested.iter().map(|(dir, _)| *dir).collect();
-        let limit = (self.listings.walk().batch * ENTRIES_PER_DIR) as u32;
+        let limit = (lock(&self.listings.walk).batch * ENTRIES_PER_DIR) as u32;
         let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
@@ -311,11 +298,11 @@ impl Lookahead {
             let done: Vec<Ino> = done.into_iter().map(|(dir, _)| dir).collect();
             // The reply has parents before their children.
             for dir in &listed {
-                lookahead.listings.walk().set_prefetched(*dir, true);
+                lock(&lookahead.listings.walk).set_prefetched(*dir, true);
                 lookahead.queue_subdirs(*dir);
             }
             {
-                let mut walk = lookahead.listings.walk();
+                let mut walk = lock(&lookahead.listings.walk);
                 if !listed.is_empty() {
                     // The other directories did not fit the reply, so they are due again.
                     done.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.set_prefetched(*dir, false));
@@ -336,7 +323,7 @@ impl Lookahead {
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 let _ = reply.map(|reply| lookahead.meta.cache_page(0, reply));
                 drop(request_guard);
-                lookahead.listings.walk().finish_requests(1);
+                lock(&lookahead.listings.walk).finish_requests(1);
                 lookahead.continue_walk(dir);
             });
         }

@@ -11,9 +11,10 @@ use crate::context::Part;
 use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
+use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The smallest read-ahead window worth requesting.
 const MIN_WINDOW_BYTES: u64 = 1 << 20;
@@ -45,11 +46,7 @@ pub struct ReadPattern(Arc<Mutex<Sequence>>);
 impl ReadPattern {
     /// Whether a read at this offset would leave the current sequence.
     pub fn is_jump(&self, offset: u64, len: u64) -> bool {
-        self.sequence().is_jump(offset, len)
-    }
-
-    fn sequence(&self) -> MutexGuard<'_, Sequence> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).is_jump(offset, len)
     }
 }
 
@@ -181,7 +178,7 @@ impl Lookahead {
         let is_header = size > LARGE_FILE_BYTES && offset + len <= self.header_bytes();
         let limit = if is_header { 0 } else { self.read_ahead_limit() };
         let (wanted, behind) = {
-            let mut sequence = pattern.sequence();
+            let mut sequence = lock(&pattern.0);
             (sequence.read(offset, len, limit), sequence.evictable_range(offset, len))
         };
         if let Some(behind) = behind.filter(|_| self.chunks.is_streamed(size)) {
@@ -196,7 +193,7 @@ impl Lookahead {
         if unknown.is_empty() {
             return;
         }
-        pattern.sequence().is_fetching_map = true;
+        lock(&pattern.0).is_fetching_map = true;
         let (lookahead, pattern) = (self.clone(), pattern.clone());
         proto::task::spawn_on(self.context.runtime(), async move {
             let timeout = WaitLimit::within(lookahead.context.config().close_timeout);
@@ -208,13 +205,13 @@ impl Lookahead {
                 // One page of extents usually covers the next ranges too.
                 unknown = lookahead.load_known(ino, mapped.parts, unknown);
             }
-            pattern.sequence().is_fetching_map = false;
+            lock(&pattern.0).is_fetching_map = false;
         });
     }
 
     /// Learns from a closed handle how much of the next files will be read.
     pub fn record_close(&self, ino: Ino, pattern: &ReadPattern) {
-        let prefix = pattern.sequence().prefix;
+        let prefix = lock(&pattern.0).prefix;
         if prefix > 0
             && let Some(attr) = self.meta.last_attr(ino).filter(|attr| attr.size > LARGE_FILE_BYTES)
         {

@@ -13,7 +13,8 @@ use policy::{Policy, ReaderLoad, Verdict};
 use proto::Ino;
 use proto::clock::monotonic_ms;
 use proto::message::{Burst, Extension, Lease, Op, Outcome, Refusal, View};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use proto::mutex::lock;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +37,7 @@ pub struct Bursts(Mutex<Policy>);
 
 impl Bursts {
     fn policy(&self) -> MutexGuard<'_, Policy> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -24,11 +24,12 @@ use kfs_client::{Grant, Leases, RenewedGrant, Reply};
 use last_names::LastNames;
 use proto::bytes_lru::BytesLru;
 use proto::message::{Attr, Cursor, FileKind, Lease, Outcome};
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The most memory for attributes.
 pub const ATTRS_BYTES: usize = 64 << 20;
@@ -186,7 +187,7 @@ impl Cache {
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
         // Entries are replaced whole, so a panic in between leaves only valid ones.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     /// The attributes, if a valid lease covers them.

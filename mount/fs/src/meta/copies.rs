@@ -7,7 +7,8 @@ use kfs_client::{Reply, Submitted, WaitLimit};
 use proto::Epoch;
 use proto::clock::monotonic_ms;
 use proto::message::Extension;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::{Arc, Mutex};
 
 /// The delay before asking servers again that were too old. They may have been upgraded by then.
 const UNSUPPORTED_MS: u64 = 60_000;
@@ -22,14 +23,10 @@ struct Answer {
 }
 
 impl CloneSupport {
-    fn answer(&self) -> MutexGuard<'_, Answer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn record(&self, reply: Option<Reply>) {
         match reply {
-            Some(reply) => self.answer().supported_in = Some(reply.at.epoch),
-            None => self.answer().ask_from_ms = monotonic_ms() + UNSUPPORTED_MS,
+            Some(reply) => lock(&self.0).supported_in = Some(reply.at.epoch),
+            None => lock(&self.0).ask_from_ms = monotonic_ms() + UNSUPPORTED_MS,
         }
     }
 }
@@ -38,12 +35,12 @@ impl Meta {
     /// Whether the server is known to support [`Extension::Reserved`].
     pub fn has_reserved_clones(&self) -> bool {
         let epoch = self.context.client().known().seen.map(|seen| seen.epoch);
-        epoch.is_some() && epoch == self.clones.answer().supported_in
+        epoch.is_some() && epoch == lock(&self.clones.0).supported_in
     }
 
     /// [`Self::has_reserved_clones`], but asks the server if that is unknown.
     pub async fn ask_about_reserved_clones(&self, timeout: &WaitLimit) -> bool {
-        if !self.has_reserved_clones() && monotonic_ms() >= self.clones.answer().ask_from_ms {
+        if !self.has_reserved_clones() && monotonic_ms() >= lock(&self.clones.0).ask_from_ms {
             let client = self.context.client();
             let probe = self.probe_reserved_clones();
             client.somebody_waits();

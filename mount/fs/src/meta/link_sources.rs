@@ -10,8 +10,9 @@ use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::clock::monotonic_ms;
 use proto::message::{Attr, Burst, Extension, FileKind, Lease, Op, View};
+use proto::mutex::lock;
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// The links that make a series, and the longest gap between them besides a few round trips.
@@ -42,7 +43,7 @@ struct Series {
 impl LinkSeries {
     /// Counts a link. Returns how many delegations a batch may acquire now.
     fn count(&self, now_ms: u64, trip_ms: u64) -> usize {
-        let series = &mut *self.series();
+        let series = &mut *lock(&self.0);
         if now_ms > std::mem::replace(&mut series.linked_ms, now_ms) + MAX_GAP_MS + 4 * trip_ms {
             (series.links, series.skips) = (0, 0);
         }
@@ -54,12 +55,8 @@ impl LinkSeries {
     }
 
     fn back_off(&self) {
-        let series = &mut *self.series();
+        let series = &mut *lock(&self.0);
         (series.links, series.skips) = (0, BACKOFF_LINKS);
-    }
-
-    fn series(&self) -> MutexGuard<'_, Series> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,12 +16,13 @@ use crate::context::{ExtentMap, FailureCursor, Failures};
 use crate::error::FsError;
 use kfs_client::{CallError, Reply, RequestOptions, Reservation, Submitted, UsedDelegations, WaitLimit};
 use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time, inline};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -165,22 +166,18 @@ impl LocalChanges {
         }
     }
 
-    fn failures(&self) -> MutexGuard<'_, BTreeMap<Ino, Failures>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The cursor for a new directory handle, whose next fsync reports any unreported refusal.
     pub(super) fn failure_cursor(&self, dir: Ino) -> FailureCursor {
-        FailureCursor::new(self.failures().get(&dir).unwrap_or(&Failures::default()))
+        FailureCursor::new(lock(&self.failures).get(&dir).unwrap_or(&Failures::default()))
     }
 
     /// Fails if a change in the directory was refused since the handle's last report.
     pub(super) fn report(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
-        self.failures().get_mut(&dir).map_or(Ok(()), |failures| failure_cursor.report(failures))
+        lock(&self.failures).get_mut(&dir).map_or(Ok(()), |failures| failure_cursor.report(failures))
     }
 
     fn refused(&self, touched: &Touched, error: &CallError) {
-        let mut failures = self.failures();
+        let mut failures = lock(&self.failures);
         for (dir, _) in &touched.names {
             let lost = FsError::Lost { ino: dir.0, reason: error.to_string(), errno: libc::EIO };
             failures.entry(*dir).or_default().add(lost);
@@ -198,8 +195,7 @@ impl LocalChanges {
 
     /// Locks the reply queue. Lock order: the cache, then this queue.
     fn sent(&self) -> MutexGuard<'_, ReplyQueue> {
-        // Poisoning is harmless: every update leaves the queue consistent.
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sent)
     }
 }
 

@@ -9,9 +9,10 @@ use crate::Fs;
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::message::{Access, Op, Outcome, Upload};
+use proto::mutex::lock;
 use proto::{Ino, Time};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// How long access times are collected before they are sent.
@@ -36,21 +37,16 @@ struct State {
 }
 
 impl AccessTimes {
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless: every update leaves the state consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The inode's unacknowledged access time, unless the inode has changed since that read.
     pub fn of(&self, ino: Ino, ctime: Time) -> Option<Time> {
-        let state = self.state();
+        let state = lock(&self.state);
         let access = state.waiting.get(&ino).or_else(|| state.sent.get(&ino))?;
         (access.ctime == ctime).then_some(access.atime)
     }
 
     /// Drops the pending access time, because a program sets the atime explicitly.
     pub fn forget(&self, ino: Ino) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.waiting.remove(&ino);
         state.sent.remove(&ino);
     }
@@ -70,7 +66,7 @@ impl Fs {
         if !is_due(&stat, now) {
             return false;
         }
-        let mut state = self.inner.accessed.state();
+        let mut state = lock(&self.inner.accessed.state);
         if state.waiting.len() >= MAX_WAITING && !state.waiting.contains_key(&ino) {
             return false;
         }
@@ -84,7 +80,7 @@ impl Fs {
                     // The final flush of a dropped filesystem has sent its access times.
                     let Some(fs) = Fs::upgrade(&inner) else { return };
                     let _ = fs.send_access_times().await;
-                    let mut state = fs.inner.accessed.state();
+                    let mut state = lock(&fs.inner.accessed.state);
                     if state.waiting.is_empty() {
                         state.sending = false;
                         return;
@@ -110,7 +106,7 @@ impl Fs {
     pub(super) async fn send_access_times(&self) -> Result<(), FsError> {
         loop {
             let batch: Vec<Access> = {
-                let mut state = self.inner.accessed.state();
+                let mut state = lock(&self.inner.accessed.state);
                 let batch: Vec<Access> = state.waiting.values().take(Upload::MAX_ACCESSED).copied().collect();
                 for access in &batch {
                     state.waiting.remove(&access.ino);
@@ -128,7 +124,7 @@ impl Fs {
             {
                 self.root_volume().meta().set_atimes(reply.at, moved);
             }
-            let mut state = self.inner.accessed.state();
+            let mut state = lock(&self.inner.accessed.state);
             for access in &batch {
                 if state.sent.get(&access.ino) == Some(access) {
                     state.sent.remove(&access.ino);

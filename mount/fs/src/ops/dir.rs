@@ -16,8 +16,9 @@ use crate::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
 use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::message::{Attr, Cursor, FileKind, Listed};
+use proto::mutex::lock;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -65,13 +66,6 @@ impl Drop for ListingState {
     }
 }
 
-impl DirHandle {
-    fn state(&self) -> std::sync::MutexGuard<'_, ListingState> {
-        // Poisoning is harmless: pages are replaced whole.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
@@ -86,7 +80,7 @@ impl Fs {
     /// Whether an open handle has read the directory within the given time.
     pub(super) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
         let handles = self.inner.handles.of_dir(dir);
-        handles.iter().any(|handle| handle.state().read.is_some_and(|read| read.elapsed() < within))
+        handles.iter().any(|handle| lock(&handle.state).read.is_some_and(|read| read.elapsed() < within))
     }
 
     /// The next entries after `offset`; none at the end. With `stats`, the entries include their attributes.
@@ -100,7 +94,7 @@ impl Fs {
         let handle = self.inner.handles.dir(handle)?;
         self.record_access(handle.dir);
         {
-            let mut state = handle.state();
+            let mut state = lock(&handle.state);
             state.read = Some(Instant::now());
             if offset == 0 {
                 state.end = None;
@@ -122,7 +116,7 @@ impl Fs {
         }
         out.extend(entries);
         if is_end {
-            handle.state().end = Some(out.last().map_or(offset, |entry| entry.offset));
+            lock(&handle.state).end = Some(out.last().map_or(offset, |entry| entry.offset));
         }
         Ok(out)
     }
@@ -139,10 +133,10 @@ impl Fs {
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut request_guard) = (true, None);
         let volume = self.volume(handle.dir);
-        let served = handle.state().served.take();
+        let served = lock(&handle.state).served.take();
         if offset == 0 {
             // A rewind must not reuse the old page.
-            handle.state().page = None;
+            lock(&handle.state).page = None;
         } else if let Some(page) = served.filter(|page| volume.meta().is_outdated(handle.dir, page))
             && let Some(entries) = self.page_entries(handle, &page, offset, stats)
         {
@@ -194,7 +188,7 @@ impl Fs {
     ) -> Option<(Vec<DirEntry>, bool)> {
         let entry = |listed| self.listed_entry(handle.dir, page, listed, stats);
         let shown: Vec<DirEntry> = page.entries_after(offset)?.iter().filter_map(entry).collect();
-        handle.state().served = Some(page.clone());
+        lock(&handle.state).served = Some(page.clone());
         // The kernel takes an empty reply for the end of the directory.
         (!shown.is_empty() || page.is_last()).then_some((shown, page.is_last()))
     }
@@ -264,14 +258,14 @@ impl Fs {
         };
         let is_end = entries.len() < CACHED_ENTRIES;
         let shown = entries.iter().map(shown).collect();
-        handle.state().served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
+        lock(&handle.state).served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
         Some((shown, is_end))
     }
 
     /// Returns the page with the entries after `offset`, and prefetches the next page.
     async fn page(&self, handle: &DirHandle, offset: u64, timeout: &WaitLimit) -> Result<Arc<Page>, FsError> {
         let next_page = {
-            let mut state = handle.state();
+            let mut state = lock(&handle.state);
             match &state.page {
                 Some(page) if page.entries_after(offset).is_some() => return Ok(page.clone()),
                 // The prefetched page starts exactly at this offset.
@@ -294,7 +288,7 @@ impl Fs {
             None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
         };
         let page = Arc::new(page);
-        let mut state = handle.state();
+        let mut state = lock(&handle.state);
         state.page = Some(page.clone());
         if let Some(next) = page.next() {
             let (meta, dir) = (volume.meta().clone(), handle.dir);

@@ -7,10 +7,11 @@ use crate::Fs;
 use crate::error::FsError;
 use kfs_client::{CallError, WaitLimit};
 use proto::message::{Upload, View};
+use proto::mutex::lock;
 use proto::{Ino, Name};
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -104,10 +105,10 @@ impl Fs {
     /// trip otherwise.
     async fn ask_server(&self, old: OldFile, timeout: &WaitLimit) -> Result<(), FsError> {
         let (volume, client, bytes) = (self.root_volume(), self.client(), self.quota_for(old));
-        if self.recent().shortage.is_none_or(|at| at.elapsed() >= SHORTAGE_PAUSE) {
+        if lock(&self.inner.saves.recent).shortage.is_none_or(|at| at.elapsed() >= SHORTAGE_PAUSE) {
             client.wait(client.reserve_spare(bytes), timeout).await?;
             // The step goes ahead all the same, because it may free the quota.
-            self.recent().shortage = (!client.has_spare(bytes)).then(Instant::now);
+            lock(&self.inner.saves.recent).shortage = (!client.has_spare(bytes)).then(Instant::now);
         }
         if client.since_last_message() >= RECENT_REPLY {
             // This brings the file's leases, and its delegation if that is free, but no content.
@@ -122,7 +123,7 @@ impl Fs {
     }
 
     pub(super) fn note_removal(&self, dir: Ino, name: &Name, old: OldFile) {
-        let removals = &mut self.recent().removals;
+        let removals = &mut lock(&self.inner.saves.recent).removals;
         removals.truncate(MAX_REMOVALS - 1);
         removals.push_front((dir, name.clone(), old, Instant::now()));
     }
@@ -134,7 +135,7 @@ impl Fs {
 
     /// [`Fs::just_removed`] for a call that began at `start`.
     pub(super) fn removed_before(&self, dir: Ino, name: &[u8], start: Instant) -> Option<OldFile> {
-        let recent = self.recent();
+        let recent = lock(&self.inner.saves.recent);
         let (.., old, at) = recent.removals.iter().find(|(of, old, ..)| (*of, old.as_bytes()) == (dir, name))?;
         (start.duration_since(*at) < REPLACES_WITHIN).then_some(*old)
     }
@@ -159,9 +160,5 @@ impl Fs {
     /// More than the write buffer could not complete locally anyway.
     fn quota_for(&self, old: OldFile) -> u64 {
         old.new_bytes().min(self.config().dirty_bytes as u64)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        self.inner.saves.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

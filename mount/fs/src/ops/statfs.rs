@@ -8,7 +8,8 @@ use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{Reply, WaitLimit};
 use proto::message::{Op, Outcome, Resource, View};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use proto::mutex::lock;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -51,22 +52,22 @@ impl Fs {
     /// server is unreachable, so programs that query every mount do not hang.
     pub async fn statfs(&self, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         self.client().free_unheld();
-        let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
+        let is_fresh = lock(&self.inner.statfs.0).fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
         let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
-        if let Some(statfs) = self.last_statfs().value.filter(|_| is_fresh && !is_limited) {
+        if let Some(statfs) = lock(&self.inner.statfs.0).value.filter(|_| is_fresh && !is_limited) {
             return Ok(statfs);
         }
         let volume = self.root_volume();
         let request = async {
             let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
-            let mut last = self.last_statfs();
+            let mut last = lock(&self.inner.statfs.0);
             (last.value, last.fetched_at) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
         };
-        let is_known = self.last_statfs().value.is_some();
+        let is_known = lock(&self.inner.statfs.0).value.is_some();
         // The default has size 0, so df omits the mount.
-        volume.context().or_fallback(request, is_known, || self.last_statfs().value.unwrap_or_default()).await
+        volume.context().or_fallback(request, is_known, || lock(&self.inner.statfs.0).value.unwrap_or_default()).await
     }
 
     /// [`Fs::statfs`] for an inode. If the inode or its parent is being listed, may return the last values without
@@ -76,7 +77,7 @@ impl Fs {
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
         let is_walk = dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN));
         // Near the quota, programs rely on the free space.
-        let known = self.last_statfs().value;
+        let known = lock(&self.inner.statfs.0).value;
         let Some(statfs) = known.filter(|_| is_walk && self.client().is_far_from_quota()) else {
             return self.statfs(timeout).await;
         };
@@ -86,19 +87,14 @@ impl Fs {
 
     /// Refreshes the cached usage in the background, for the next tree walk.
     pub fn ask_statfs_ahead(&self) {
-        if std::mem::replace(&mut self.last_statfs().is_prefetching, true) {
+        if std::mem::replace(&mut lock(&self.inner.statfs.0).is_prefetching, true) {
             return;
         }
         let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
         self.root_volume().context().on_background_reply(&self.inner, submitted, |inner, reply| {
             let fs = Fs { inner };
-            let mut last = fs.last_statfs();
+            let mut last = lock(&fs.inner.statfs.0);
             (last.value, last.is_prefetching) = (reply.as_ref().and_then(Statfs::of).or(last.value), false);
         });
-    }
-
-    fn last_statfs(&self) -> MutexGuard<'_, CachedStatfs> {
-        // Poisoning is harmless: every update leaves the state consistent.
-        self.inner.statfs.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

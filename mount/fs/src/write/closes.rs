@@ -7,7 +7,8 @@ use super::Writer;
 use kfs_client::Submitted;
 use proto::Position;
 use proto::message::{FeedRequest, FeedResponse, Refusal, Response};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use proto::mutex::lock;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -48,7 +49,7 @@ impl Writer {
     /// Keeps close reports from covering a create or truncation until the guard is dropped.
     pub fn path_write(&self) -> PathWrite<'_> {
         let seen = self.seen();
-        self.closes.calls().push(seen);
+        lock(&self.closes.calls).push(seen);
         PathWrite { closes: &self.closes, seen }
     }
 
@@ -56,7 +57,7 @@ impl Writer {
     /// opened meanwhile come after that position.
     fn report(&self) -> Submitted {
         let latest = self.seen();
-        let seen = self.closes.calls().iter().copied().fold(latest, Position::min);
+        let seen = lock(&self.closes.calls).iter().copied().fold(latest, Position::min);
         let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
         let mut files = Vec::from_iter(writing.map(|file| file.ino));
         // If the list is full, the server treats no file with a higher inode number as closed.
@@ -75,15 +76,11 @@ impl Closes {
         // A full channel means that a report is due already.
         let _ = self.due.get().map(|due| due.try_send(()));
     }
-
-    fn calls(&self) -> MutexGuard<'_, Vec<Position>> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for PathWrite<'_> {
     fn drop(&mut self) {
-        let mut calls = self.closes.calls();
+        let mut calls = lock(&self.closes.calls);
         if let Some(index) = calls.iter().position(|seen| *seen == self.seen) {
             calls.swap_remove(index);
         }

@@ -11,10 +11,11 @@ use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
 use kfs_client::{SessionPosition, WriteAccess};
+use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -239,8 +240,7 @@ impl File {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        // Poisoning is harmless: every update leaves the state consistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     pub fn pending(&self) -> Option<Pending> {

@@ -11,8 +11,9 @@ use crate::context::lost;
 use crate::error::FsError;
 use kfs_client::content::{encrypt, start};
 use kfs_client::{UPLOADS_MOST, WaitLimit};
+use proto::mutex::lock;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The most batches of one file that are encrypted at once.
@@ -35,7 +36,7 @@ impl Default for UploadSlots {
 impl UploadSlots {
     /// Releases a slot and moves the total towards `wanted`. The total shrinks by at most one per release.
     fn release(&self, slot: OwnedSemaphorePermit, wanted: usize) {
-        let mut total = self.total.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut total = lock(&self.total);
         if *total > wanted {
             slot.forget();
             *total -= 1;

@@ -20,8 +20,9 @@ use kfs_client::{Reply, RequestOptions, Reservation, Submitted};
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
 use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, View, WriteAt};
+use proto::mutex::lock;
 use proto::{SessionId, inline};
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -386,14 +387,9 @@ impl Writer {
         }
     }
 
-    fn dirty_files(&self) -> MutexGuard<'_, DirtyFiles> {
-        // Poisoning is harmless: every update leaves the list consistent.
-        self.dirty_files.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a file to the dirty list, and starts the write-back task if necessary.
     fn mark_dirty(self: &Arc<Self>, file: Arc<File>) {
-        let mut dirty_files = self.dirty_files();
+        let mut dirty_files = lock(&self.dirty_files);
         dirty_files.files.push(file);
         if !std::mem::replace(&mut dirty_files.is_task_running, true) {
             proto::task::spawn_on(self.context.runtime(), self.clone().run_writeback());
@@ -412,7 +408,7 @@ impl Writer {
             if force {
                 forced = Instant::now();
             }
-            let mut files = std::mem::take(&mut self.dirty_files().files);
+            let mut files = std::mem::take(&mut lock(&self.dirty_files).files);
             files.retain(|file| {
                 {
                     let mut state = file.state();
@@ -435,7 +431,7 @@ impl Writer {
                 self.send_ready(file, force);
                 true
             });
-            let mut dirty_files = self.dirty_files();
+            let mut dirty_files = lock(&self.dirty_files);
             dirty_files.files.append(&mut files);
             if dirty_files.files.is_empty() {
                 dirty_files.is_task_running = false;

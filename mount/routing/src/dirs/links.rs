@@ -2,7 +2,7 @@
 
 use super::choice::{Choices, Link, rank};
 use super::search::Search;
-use crate::volumes::{Volumes, lock};
+use crate::volumes::Volumes;
 use kfs_client::WaitLimit;
 use kfs_engines::history::is_internal;
 use kfs_engines::remote::place::{is_link_target, is_visible, link_target};
@@ -12,6 +12,7 @@ use kfs_fs::{Past, ROOT, Stat, unless_removed};
 use kfs_sys::text::printable;
 use lru::LruCache;
 use proto::message::{Attr, FileKind, ShareInfo};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

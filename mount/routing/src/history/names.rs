@@ -2,7 +2,6 @@
 
 use super::original::Original;
 use super::views::{State, View};
-use crate::volumes::lock;
 use chrono::{DateTime, Local, NaiveDate};
 use kfs_client::WaitLimit;
 use kfs_engines::history::when::{Moment, is_recent, part_name};
@@ -10,6 +9,7 @@ use kfs_fs::Fs;
 use kfs_fs::error::FsError;
 use proto::bytes_lru::BytesLru;
 use proto::message::{Extension, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, When};
+use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;

@@ -2,10 +2,11 @@
 //!
 //! The round that waits holds the state database, so these *sightings* have their own file until a scan stores them.
 
-use crate::events::{lock, repeat_during};
+use crate::events::repeat_during;
 use crate::local::{Disk, Syntax, Walk, side_file, stat};
 use crate::model::{FileId, RelPath, STATE_DIR, checksum, is_reserved};
 use crate::state::Pairing;
+use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;

@@ -5,10 +5,11 @@
 
 use super::lag::{Lag, overlaps};
 use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, send};
-use crate::events::{is_waiting, lock};
+use crate::events::is_waiting;
 use crate::model::{Decision, RelPath, Selection};
 use crate::safety::Paths;
 use anyhow::{Context, Result, ensure};
+use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};

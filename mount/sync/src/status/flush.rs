@@ -3,10 +3,11 @@
 //! A sync answers only after a full scan that began after the request, and once it has nothing left to do.
 
 use super::{List, Monitor, Report, send};
-use crate::events::{Verdict, Waiters, lock};
+use crate::events::{Verdict, Waiters};
 use crate::model::{Direction, omits_content};
 use crate::safety::held_message;
 use anyhow::{Context, Result, anyhow, bail};
+use proto::mutex::lock;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

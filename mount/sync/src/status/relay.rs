@@ -3,11 +3,11 @@
 //! Both ends must belong to the same user, whatever the socket's mode says.
 
 use super::{Monitor, with_socket};
-use crate::events::lock;
 use kfs_client::Client;
 use kfs_engines::remote::relay::{Host, serve};
 use kfs_sys::control::server::{CONNECTIONS_MAX, RELAYED_MACHINE_VERSION};
 use proto::NamespaceId;
+use proto::mutex::lock;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

@@ -3,6 +3,7 @@
 //! The mock cluster cannot wake a waiting fetch, so consumers poll it every millisecond. The proxy holds a fetch that
 //! repeats the previous one's offsets until a record has been produced.
 
+use crate::mutex::lock;
 use bytes::Buf;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -119,7 +120,7 @@ impl Connection {
         let mut buffer = vec![0; 256 << 10];
         while let bytes @ 1.. = (&self.broker).read(&mut buffer)? {
             if self.is_producer.load(Ordering::Acquire) {
-                *self.produced.count.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+                *lock(&self.produced.count) += 1;
                 self.produced.changed.notify_all();
             }
             (&self.client).write_all(&buffer[..bytes])?;
@@ -137,7 +138,7 @@ impl Connection {
 impl Produced {
     /// Returns the count once it differs from `seen`, or after `timeout`.
     fn wait_beyond(&self, seen: u64, timeout: Duration) -> u64 {
-        let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = lock(&self.count);
         let waited = self.changed.wait_timeout_while(count, timeout, |count| *count == seen);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }

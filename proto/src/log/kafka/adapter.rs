@@ -9,12 +9,13 @@ use super::settings::KafkaSettings;
 use super::sockets::Direction;
 use super::{acl, diagnosis, warm_up};
 use crate::log::{Appended, Consumer, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
+use crate::mutex::lock;
 use bytes::Bytes;
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Even a new client gets outdated leaders from a broker that has just woken.
@@ -121,7 +122,7 @@ impl KafkaLog {
         let Cluster { settings, view, .. } = &*self.cluster;
         let options =
             AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
-        let mut kept = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.admin);
         let deadline = Instant::now() + TRIM_RETRY_TIME.min(settings.timeout);
         loop {
             let reused = kept.take().filter(|admin| !view.is_outdated(admin.inner().context()));

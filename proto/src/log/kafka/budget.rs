@@ -1,8 +1,9 @@
 //! Divides a process's lanes among its pools. Busy pools share equally, and an idle one yields its lanes to them.
 
 use super::sockets::Sockets;
+use crate::mutex::lock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 /// A pool counts as idle this long after it last had work.
@@ -24,7 +25,7 @@ pub struct Permit(pub Arc<Sockets>);
 impl Budget {
     /// How many of `total` lanes a pool may keep. A busy pool passes its demand.
     pub fn allowed(&self, pool: PoolId, demand: Option<usize>, total: usize, now: Instant) -> usize {
-        let mut demands = self.demands.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut demands = lock(&self.demands);
         demands.extend(demand.map(|lanes| (pool, (lanes, now))));
         demands.retain(|_, (_, at)| now < *at + DEMAND_LIFETIME);
         let others: usize = demands.iter().filter(|(id, _)| **id != pool).map(|(_, (lanes, _))| lanes).sum();
@@ -45,7 +46,7 @@ impl Budget {
     }
 
     fn permits(&self) -> MutexGuard<'_, Vec<Weak<Sockets>>> {
-        let mut permits = self.permits.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut permits = lock(&self.permits);
         permits.retain(|sockets| sockets.upgrade().is_some_and(|sockets| !sockets.is_shut_down()));
         permits
     }

@@ -6,6 +6,7 @@ use super::settings::KafkaSettings;
 use super::sockets::Sockets;
 use super::{msk, properties, tls, token};
 use crate::log::LogError;
+use crate::mutex::lock;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -14,7 +15,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// librdkafka's defaults are made for throughput; these are for request and reply.
@@ -223,7 +224,7 @@ pub(super) struct LastError {
 
 impl LastError {
     pub(super) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
-        let mut last = self.error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.error);
         // "1/1 brokers are down" says less than why each of them is.
         if code == RDKafkaErrorCode::AllBrokersDown && last.is_some() {
             return;
@@ -238,16 +239,16 @@ impl LastError {
     }
 
     pub(super) fn code(&self) -> Option<RDKafkaErrorCode> {
-        self.error.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(code, _)| *code)
+        lock(&self.error).as_ref().map(|(code, _)| *code)
     }
 
     pub(super) fn reason(&self) -> Option<String> {
-        self.error.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, reason)| reason.clone())
+        lock(&self.error).as_ref().map(|(_, reason)| reason.clone())
     }
 
     /// The message of a TLS or SASL failure, which a retry will not fix.
     pub(super) fn refused(&self) -> Option<String> {
-        match &*self.error.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*lock(&self.error) {
             Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason))
                 if !is_interruption(reason) && !is_login_outage(reason) =>
             {
@@ -258,7 +259,7 @@ impl LastError {
     }
 
     pub(super) fn clear(&self) {
-        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.error) = None;
     }
 }
 
@@ -286,14 +287,14 @@ impl Callbacks {
     }
 
     pub(super) fn add_topic(&self, name: &str) {
-        let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut topics = lock(&self.topics);
         if !topics.contains(name) {
             topics.insert(name.to_owned());
         }
     }
 
     pub(super) fn topics(&self) -> BTreeSet<String> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.topics).clone()
     }
 }
 

@@ -4,7 +4,8 @@
 //! process-wide because a program has one Kafka principal but many short-lived clients.
 
 use crate::log::LogError;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use crate::mutex::lock;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long an incident is shown after it last occurred.
@@ -52,7 +53,7 @@ pub(super) fn refused(error: LogError) -> LogError {
 
 /// A refusal of the previous credentials no longer matters.
 pub(super) fn clear_refusal() {
-    *REFUSAL.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *lock(&REFUSAL.0) = None;
 }
 
 pub(super) fn is_fault_log_due() -> bool {
@@ -66,7 +67,7 @@ pub(super) struct Throttling(Mutex<Option<(Duration, Instant)>>);
 impl Throttling {
     pub fn note(&self, client_id: &str, is_consumer: bool, delay_ms: u32) {
         for throttling in [Some(self), is_consumer.then_some(&READING)].into_iter().flatten() {
-            *throttling.latest() = Some((Duration::from_millis(delay_ms.into()), Instant::now()));
+            *lock(&throttling.0) = Some((Duration::from_millis(delay_ms.into()), Instant::now()));
         }
         // A quota's delays vary widely, and the last one is often short.
         let longer = THROTTLE.get().filter(|(shown, age)| shown.delay_ms > delay_ms.into() && *age < LOG_INTERVAL);
@@ -76,17 +77,13 @@ impl Throttling {
     }
 
     pub fn has_occurred_after(&self, time: Instant) -> bool {
-        self.latest().is_some_and(|(_, at)| at > time)
+        lock(&self.0).is_some_and(|(_, at)| at > time)
     }
 
     /// `None` unless the throttling is ongoing.
     pub fn delay(&self) -> Option<Duration> {
-        let (delay, at) = (*self.latest())?;
+        let (delay, at) = (*lock(&self.0))?;
         (at.elapsed() < delay + THROTTLE_LINGER).then_some(delay)
-    }
-
-    fn latest(&self) -> MutexGuard<'_, Option<(Duration, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -101,7 +98,7 @@ struct Incident<T> {
 impl<T: Clone> Latest<T> {
     /// Returns whether a log line is due.
     fn set(&self, value: T) -> bool {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = lock(&self.0);
         let logged = latest.as_ref().map(|incident| incident.logged).filter(|logged| logged.elapsed() < LOG_INTERVAL);
         let now = Instant::now();
         *latest = Some(Incident { value, occurred: now, logged: logged.unwrap_or(now) });
@@ -109,7 +106,7 @@ impl<T: Clone> Latest<T> {
     }
 
     fn get(&self) -> Option<(T, Duration)> {
-        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = lock(&self.0);
         let incident = latest.as_ref()?;
         Some((incident.value.clone(), incident.occurred.elapsed())).filter(|(_, age)| *age < SHOWN_FOR)
     }

@@ -3,7 +3,8 @@
 use super::sockets::Direction;
 use crate::log::LinkStatus;
 use crate::log::connection::FetchSize;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use crate::mutex::lock;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The state of the network link, shared by the clients of one log.
@@ -49,6 +50,6 @@ impl Link {
     }
 
     pub fn state(&self) -> MutexGuard<'_, LinkState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }

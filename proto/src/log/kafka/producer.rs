@@ -23,6 +23,7 @@ use crate::clock::monotonic_ms;
 use crate::inline;
 use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
 use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
+use crate::mutex::{lock, read_lock, write_lock};
 use bytes::Bytes;
 use lanes::Lanes;
 use rdkafka::ClientConfig;
@@ -32,7 +33,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, DeliveryResult, Producer as _, ProducerContext, PurgeConfig};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -183,7 +184,7 @@ impl Producer {
         value: Bytes,
     ) -> impl Future<Output = Result<Stored, LogError>> + use<> {
         let (done, outcome) = oneshot::channel();
-        let purges = *self.purges.read().unwrap_or_else(PoisonError::into_inner);
+        let purges = *read_lock(&self.purges);
         let appended_ms = monotonic_ms();
         let receipt = Receipt { cluster: Arc::clone(cluster), topic, partition, order, purges, appended_ms, done };
         self.send(cluster, receipt, value);
@@ -243,10 +244,10 @@ impl Producer {
 
     /// Fails all unacknowledged records.
     pub(super) fn purge(&self) {
-        let mut purges = self.purges.write().unwrap_or_else(PoisonError::into_inner);
+        let mut purges = write_lock(&self.purges);
         *purges += 1;
         self.purge_ends_ms.store(monotonic_ms() + PURGE_DELAY_MS, Ordering::Relaxed);
-        if let Some(running) = &*self.running.read().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(running) = &*read_lock(&self.running) {
             purge(&running.producer);
         }
         self.lanes.purge();
@@ -278,7 +279,7 @@ impl Producer {
 
     /// Sends a record again that was purged, or has failed on a lane. Returns it instead if it is aborted or overdue.
     fn resend(self: &Arc<Self>, receipt: Receipt, value: Bytes) -> Option<Receipt> {
-        let purges = self.purges.read().unwrap_or_else(PoisonError::into_inner);
+        let purges = read_lock(&self.purges);
         let age = Duration::from_millis(monotonic_ms().saturating_sub(receipt.appended_ms));
         if *purges != receipt.purges || age >= receipt.cluster.settings.timeout {
             return Some(receipt);
@@ -296,19 +297,19 @@ impl Producer {
 
     /// The open client, unless it is outdated or has been idle for too long.
     fn current(&self) -> Option<Arc<Running>> {
-        self.usable(&self.running.read().unwrap_or_else(PoisonError::into_inner))
+        self.usable(&read_lock(&self.running))
     }
 
     fn running(self: &Arc<Self>) -> Result<Arc<Running>, LogError> {
         if let Some(running) = self.current() {
             return Ok(running);
         }
-        let mut running = self.running.write().unwrap_or_else(PoisonError::into_inner);
+        let mut running = write_lock(&self.running);
         if let Some(running) = self.usable(&running) {
             return Ok(running);
         }
         let opened = Arc::new(Running::open(self, Callbacks::default(), None)?);
-        self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
+        lock(&self.supervisor).restart();
         if let Some(previous) = running.replace(Arc::clone(&opened)) {
             purge(&previous.producer);
         }
@@ -335,13 +336,13 @@ impl Producer {
             Action::Replace
         } else {
             let sample = || producer.context().sample(producer.in_flight_count() > 0);
-            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(producer.callbacks(), sample)
+            lock(&self.supervisor).check(producer.callbacks(), sample)
         };
         if action == Action::Bootstrap {
             producer.add_brokers(&self.view.addresses());
         } else if action == Action::Replace || is_expired(producer) {
             // Records that are still queued fail, and the next append opens another client.
-            let mut running = self.running.write().unwrap_or_else(PoisonError::into_inner);
+            let mut running = write_lock(&self.running);
             running.take_if(|running| std::ptr::eq(&*running.producer, producer));
         }
     }

@@ -5,10 +5,11 @@
 use super::baseline::Baseline;
 use super::settings::KafkaSettings;
 use crate::log::connection::growth::MAX_CONNECTIONS;
+use crate::mutex::lock;
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The shell command that prints an OAUTHBEARER token.
 pub(crate) const TOKEN_COMMAND: &str = "kfs.token.command";
@@ -125,9 +126,7 @@ pub(super) fn replace(config: &mut ClientConfig, key: &str, value: &str) -> Opti
 /// Sets a property that kfs's guarantees depend on. Warns once if that overrides the user.
 pub(super) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if replace(config, key, value).is_some_and(|previous| previous != value)
-        && WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(key.to_owned())
-    {
+    if replace(config, key, value).is_some_and(|previous| previous != value) && lock(&WARNED).insert(key.to_owned()) {
         tracing::warn!("kfs sets the Kafka property {key} itself and ignores your value; remove it from [kafka]");
     }
 }

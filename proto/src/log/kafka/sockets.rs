@@ -6,12 +6,13 @@ mod tcp_info;
 
 use crate::log::connection::growth::Flow;
 use crate::log::connection::{TRANSFER_BYTES, Traffic};
+use crate::mutex::lock;
 use rustix::net::{Shutdown, sockopt};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tcp_info::TcpInfo;
 
@@ -89,7 +90,7 @@ fn ago(ms: u32) -> Instant {
 impl Sockets {
     /// Until this is called, the client counts as connected.
     pub fn start_tracking(&self) {
-        self.state().is_tracking = true;
+        lock(&self.0).is_tracking = true;
     }
 
     /// Owns the socket until [`Sockets::close`]. Refuses it after [`Sockets::shut_down`].
@@ -101,7 +102,7 @@ impl Sockets {
         let length = size_of_val(&retries) as libc::socklen_t;
         // SAFETY: the socket is open, and the pointer and length describe `retries`.
         unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_SYNCNT, (&raw const retries).cast(), length) };
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if state.is_shut_down {
             return None;
         }
@@ -111,7 +112,7 @@ impl Sockets {
 
     /// Records the socket's broker. Returns whether it may connect there.
     pub fn admit(&self, fd: RawFd, address: String) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let is_allowed = !state.blocked.contains(&address);
         state.open.entry(fd).and_modify(|socket| socket.address = address);
         is_allowed
@@ -135,7 +136,7 @@ impl Sockets {
 
     /// Ends and refuses connections to exactly these addresses. Returns whether any was open.
     pub fn block(&self, addresses: &BTreeSet<String>) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         state.blocked.clone_from(addresses);
         let blocked = state.open.values().filter(|socket| addresses.contains(&socket.address));
         blocked.filter(|socket| rustix::net::shutdown(&socket.fd, Shutdown::Both).is_ok()).count() > 0
@@ -187,18 +188,18 @@ impl Sockets {
 
     /// Whether an attempt has just failed, and no other is in progress.
     pub fn have_all_failed(&self) -> bool {
-        let state = self.state();
+        let state = lock(&self.0);
         state.open.is_empty() && !state.failed.is_empty()
     }
 
     /// Whether a broker has just closed a new connection without a reply.
     pub fn is_rejected(&self) -> bool {
-        self.state().rejected_at.is_some_and(|at| at.elapsed() < FAILURE_LIFETIME)
+        lock(&self.0).rejected_at.is_some_and(|at| at.elapsed() < FAILURE_LIFETIME)
     }
 
     /// Ends all traffic of a client that cannot be destroyed yet.
     pub fn shut_down(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         state.is_shut_down = true;
         for socket in state.open.values() {
             // This fails only if the connection has ended already.
@@ -207,7 +208,7 @@ impl Sockets {
     }
 
     pub fn is_shut_down(&self) -> bool {
-        self.state().is_shut_down
+        lock(&self.0).is_shut_down
     }
 
     /// The traffic since the previous call.
@@ -249,7 +250,7 @@ impl Sockets {
     }
 
     fn refreshed(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let State { open, traffic, flow_bytes, is_tracking, failed, replied, .. } = &mut *state;
         traffic.pending = 0;
         for socket in open.values_mut() {
@@ -271,10 +272,6 @@ impl Sockets {
         }
         traffic.ready = if *is_tracking { open.len() - traffic.pending } else { 1 };
         state
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,12 +6,13 @@
 use super::command::{COMMAND_TIMEOUT, run};
 use super::settings::KafkaSettings;
 use super::{msk, properties};
+use crate::mutex::lock;
 use crate::print::escape_controls;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::CString;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -96,7 +97,7 @@ pub(super) fn install<C: ClientContext>(client: &Client<C>, source: &Source) -> 
 
 /// Why there is no token. Neither asks the source nor waits for it.
 pub(super) fn failure(source: &Source) -> Option<String> {
-    let cache = CACHES.lock().unwrap_or_else(PoisonError::into_inner).get(source)?.clone();
+    let cache = lock(&CACHES).get(source)?.clone();
     match cache.try_lock() {
         Ok(cache) => cache.current.as_ref()?.token.clone().err(),
         Err(_) => Some(format!("{} has not finished yet", source.name())),
@@ -104,9 +105,8 @@ pub(super) fn failure(source: &Source) -> Option<String> {
 }
 
 fn get(source: &Source) -> Result<OAuthToken, String> {
-    let cache = CACHES.lock().unwrap_or_else(PoisonError::into_inner).entry(source.clone()).or_default().clone();
-    let Fetched { token, expires, .. } =
-        cache.lock().unwrap_or_else(PoisonError::into_inner).get(source, SystemTime::now());
+    let cache = lock(&CACHES).entry(source.clone()).or_default().clone();
+    let Fetched { token, expires, .. } = lock(&cache).get(source, SystemTime::now());
     Ok(OAuthToken {
         token: token?,
         principal_name: PRINCIPAL.to_string_lossy().into_owned(),

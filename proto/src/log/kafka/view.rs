@@ -28,6 +28,7 @@ use super::{incidents, properties};
 use crate::log::connection::SETUP_TIMEOUT;
 use crate::log::connection::growth::Finding;
 use crate::log::{LogError, Topic};
+use crate::mutex::lock;
 use credentials::{Credentials, Rotation};
 use memory::{Memory, Route};
 use monitor::Monitor;
@@ -37,7 +38,7 @@ use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 use topology::Topology;
 
@@ -293,8 +294,4 @@ impl View {
     fn topology(&self) -> MutexGuard<'_, Topology> {
         lock(&self.topology)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,9 @@
 //! One machine's connection to the simulated broker, and the faults that affect only that machine.
 
-use super::{Bus, Event, HeaderSummary, MAX_READER_LAG, PendingAck, Reader, StalledPartitions, State, lock};
+use super::{Bus, Event, HeaderSummary, MAX_READER_LAG, PendingAck, Reader, StalledPartitions, State};
 use bytes::Bytes;
 use proto::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Start, Topic};
+use proto::mutex::lock;
 use proto::simulation::Node;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

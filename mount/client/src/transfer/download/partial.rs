@@ -2,13 +2,13 @@
 //!
 //! Each request is sent once. After a failure the caller downloads the whole chunk, which retries and reports errors.
 
-use crate::context::lock;
 use crate::transfer::{Downloader, Reader, Subscription};
 use crate::types::{CallError, WaitLimit};
 use bytes::Bytes;
 use lru::LruCache;
 use proto::chunk::{BlockSet, ChunkName, Encoding, Excerpt};
 use proto::message::PartialDownload;
+use proto::mutex::lock;
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::ops::Range;

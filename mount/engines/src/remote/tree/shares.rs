@@ -13,11 +13,12 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::message::{Attr, FileKind, Listed, ShareInfo};
+use proto::mutex::lock;
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// What a tree and its clones know of the user's shares.
 #[derive(Default)]
@@ -26,12 +27,6 @@ pub struct OpenShares {
     has_started: AtomicBool,
     /// The visible shares of the last listing.
     listed: Mutex<Option<Arc<[ShareInfo]>>>,
-}
-
-impl OpenShares {
-    fn listed(&self) -> MutexGuard<'_, Option<Arc<[ShareInfo]>>> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Tree {
@@ -80,7 +75,7 @@ impl Tree {
             Ok((tree, found))
         };
         // The server refuses this attempt if the user has lost the share. Only then is a new listing needed.
-        let listed = self.shares.listed().clone();
+        let listed = lock(&self.shares.listed).clone();
         if let Some((exit, listed)) = exit.as_ref().zip(listed)
             && let Ok(Place::Share { share, depth }) = exit.place(names, &listed)
             && depth < names.len()
@@ -121,7 +116,7 @@ impl Tree {
         self.shares.has_started.store(true, Ordering::Relaxed);
         let all = Box::pin(self.session.shares()).await?;
         let visible = (!all.is_empty()).then(|| all.into_iter().filter(is_visible).collect());
-        self.shares.listed().clone_from(&visible);
+        lock(&self.shares.listed).clone_from(&visible);
         Ok(visible)
     }
 

@@ -11,9 +11,10 @@ use crate::transfer::{ResumeKey, is_generated};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::message::{Attr, AttrChange, Delete, FileKind, Listed, Op, Outcome, Resource, View};
+use proto::mutex::lock;
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -215,7 +216,7 @@ impl Temporaries {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -9,8 +9,9 @@ use crate::log::kafka::cluster::Cluster;
 use crate::log::kafka::native::Native;
 use crate::log::kafka::pool::{Lane, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
 use crate::log::kafka::sockets::Direction;
+use crate::mutex::lock;
 use rdkafka::producer::{Producer as _, PurgeConfig};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Beyond this many records, sending them takes the producer's own client longer than reconnecting.
 const MAX_FIRST_BACKLOG: i32 = 6;
@@ -30,7 +31,7 @@ impl Lanes {
 
     /// The client with the fewest records in flight.
     pub fn choose(&self, first: Arc<Running>, topic: Topic, partition: u32) -> Arc<Running> {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         state.target = Some((topic, partition));
         let clients = std::iter::once(&first).chain(&*state.pool.lanes());
         clients.min_by_key(|client| client.producer.in_flight_count()).unwrap_or(&first).clone()
@@ -38,13 +39,13 @@ impl Lanes {
 
     /// Lets lanes open before the first record. If its partition has another leader, they connect again.
     pub fn expect(&self, topic: Topic) {
-        self.state().target.get_or_insert((topic, 0));
+        lock(&self.0).target.get_or_insert((topic, 0));
     }
 
     /// Runs on the polling threads of the producer and of its lanes.
     pub fn maintain(&self, owner: &Arc<Producer>) {
         let first = owner.current();
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         let Some((first, (topic, partition))) = first.zip(state.target) else { return state.pool.close_all(false) };
         let before = state.pool.lanes().len();
         state.pool.maintain(first.producer.callbacks(), || {
@@ -66,11 +67,7 @@ impl Lanes {
     }
 
     pub fn purge(&self) {
-        self.state().pool.lanes().iter().for_each(|lane| super::purge(&lane.producer));
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).pool.lanes().iter().for_each(|lane| super::purge(&lane.producer));
     }
 }
 

@@ -7,12 +7,13 @@ use crate::log::LogError;
 use crate::log::kafka::client::Callbacks;
 use crate::log::kafka::sockets::Sockets;
 use crate::log::kafka::view::View;
+use crate::mutex::lock;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, bindings};
 use std::ffi::CString;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 pub(super) struct Fetcher {
     /// Declared first, because librdkafka needs every partition stopped before the client is destroyed.
@@ -55,7 +56,7 @@ impl Fetcher {
             }
             topic
         };
-        self.started.lock().unwrap_or_else(PoisonError::into_inner).push(Started { topic, partition });
+        lock(&self.started).push(Started { topic, partition });
         Ok(())
     }
 
@@ -83,7 +84,7 @@ impl Fetcher {
 
     /// Stops all partitions, and discards their records that were not polled.
     pub fn stop(&self) {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        lock(&self.started).clear();
     }
 }
 

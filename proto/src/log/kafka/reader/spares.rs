@@ -6,9 +6,10 @@ use super::{Callbacks, Fetcher, Profile, config, serve_events};
 use crate::log::kafka::cluster::Cluster;
 use crate::log::kafka::warm_up;
 use crate::log::{Start, Topic};
+use crate::mutex::lock;
 use rdkafka::consumer::Consumer;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ struct Spare {
 
 impl Spares {
     pub fn open(&self, cluster: &Cluster, topic: Topic) {
-        let mut spares = self.lock();
+        let mut spares = lock(&self.0);
         if spares.get(&topic).is_some_and(|spare| !spare.owner.is_finished()) {
             return;
         }
@@ -51,17 +52,13 @@ impl Spares {
     }
 
     pub fn clear(&self) {
-        self.lock().clear();
+        lock(&self.0).clear();
     }
 
     /// The consumer may still be connecting.
     pub(super) fn take(&self, topic: Topic, profile: Profile, within: Duration) -> Option<Arc<Fetcher>> {
-        let spare = self.lock().remove(&topic).filter(|spare| spare.profile == profile)?;
+        let spare = lock(&self.0).remove(&topic).filter(|spare| spare.profile == profile)?;
         spare.opened.recv_timeout(within).ok()?.upgrade()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Topic, Spare>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -76,9 +73,9 @@ mod tests {
         let (_broker, log) = connected();
         log.prepare_read(Topic::Replies);
         block_on(log.append(Topic::Replies, 3, "before".into())).unwrap();
-        assert_eq!(log.spares.lock().len(), 1);
+        assert_eq!(lock(&log.spares.0).len(), 1);
         let mut records = log.read_from(&[(Topic::Replies, 3, Start::End)]).unwrap();
-        assert!(log.spares.lock().is_empty());
+        assert!(lock(&log.spares.0).is_empty());
         block_on(log.append(Topic::Replies, 3, "after".into())).unwrap();
         assert_eq!(next(&mut records).unwrap().value, "after");
     }

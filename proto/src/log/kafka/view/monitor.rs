@@ -3,8 +3,9 @@
 //! A hung broker sends no error. Closing its connections makes librdkafka treat it like a crashed one, and retry its
 //! requests at the new leaders.
 
-use super::{Callbacks, View, lock, probe};
+use super::{Callbacks, View, probe};
 use crate::log::kafka::native::Native;
+use crate::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
