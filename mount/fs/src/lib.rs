@@ -115,7 +115,7 @@ impl Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 root_attr: attr,
-                volume: Volume::new(context, &kernel, beside.map(Fs::root_volume)),
+                volume: Volume::new(context, &kernel, beside.map(Fs::volume)),
                 kernel,
                 handles,
                 accessed: AccessTimes::default(),
@@ -128,7 +128,7 @@ impl Fs {
     }
 
     pub fn client(&self) -> &Client {
-        self.root_volume().context().client()
+        self.volume().context().client()
     }
 
     /// The disk cache, if the mount has one.
@@ -153,7 +153,7 @@ impl Fs {
     }
 
     pub fn config(&self) -> &FsConfig {
-        self.root_volume().context().config()
+        self.volume().context().config()
     }
 
     /// The inode that a kernel inode number refers to.
@@ -161,13 +161,7 @@ impl Fs {
         self.inner.kernel.ino(ino)
     }
 
-    /// The volume that holds an inode. An `Fs` covers one namespace, so all inodes share one volume.
-    fn volume(&self, _ino: Ino) -> &Volume {
-        self.root_volume()
-    }
-
-    /// The volume of the mounted directory, for operations on the mount as a whole.
-    fn root_volume(&self) -> &Volume {
+    fn volume(&self) -> &Volume {
         &self.inner.volume
     }
 }

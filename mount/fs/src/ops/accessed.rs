@@ -58,7 +58,7 @@ impl Fs {
         if !self.config().relatime {
             return false;
         }
-        let volume = self.volume(ino);
+        let volume = self.volume();
         // Without cached attributes, no program has recently seen the atime, so skip the update.
         let Some(attr) = volume.meta().last_attr(ino) else { return false };
         let stat = self.stat(&attr);
@@ -122,7 +122,7 @@ impl Fs {
             if let Ok(reply) = &result
                 && let Outcome::Accessed(moved) = &reply.outcome
             {
-                self.root_volume().meta().set_atimes(reply.at, moved);
+                self.volume().meta().set_atimes(reply.at, moved);
             }
             let mut state = lock(&self.inner.accessed.state);
             for access in &batch {

@@ -88,7 +88,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
-        let volume = self.volume(ino);
+        let volume = self.volume();
         if acl.is_none() && volume.meta().cached_attr(ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }

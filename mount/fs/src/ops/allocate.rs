@@ -29,7 +29,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.locks().check_locks(&handle)?;
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
@@ -55,7 +55,8 @@ impl Fs {
         how: FallocateHow,
         timeout: &WaitLimit,
     ) -> Result<bool, FsError> {
-        let (ino, volume) = (file.ino(), self.volume(file.ino()));
+        let ino = file.ino();
+        let volume = self.volume();
         if how.extends() && volume.meta().cached_attr(ino).is_none_or(|attr| self.stat(&attr).size < range.end) {
             volume.writer().wait_acknowledged(file, timeout).await?;
             volume.meta().wait_for_slot(timeout).await?;
@@ -96,7 +97,7 @@ impl Fs {
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), timeout).await?.into()),
             };
         }
-        let volume = self.volume(ino);
+        let volume = self.volume();
         for handle in [&source, &target] {
             volume.locks().check_locks(handle)?;
         }
@@ -128,7 +129,8 @@ impl Fs {
         (target, to_offset): (&FileHandle, u64),
         len: u64,
     ) -> Result<Option<u64>, FsError> {
-        let (ino, volume) = (target.ino(), self.volume(target.ino()));
+        let ino = target.ino();
+        let volume = self.volume();
         let (client, meta) = (volume.client(), volume.meta());
         let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
         let copy = |reserve: &mut dyn FnMut(u64) -> Option<Option<Reservation>>| {
@@ -169,7 +171,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         let request = pin!(volume.reader().seek_in_range(&handle, offset..u64::MAX, what, timeout));
         volume.context().or_stale(request, || self.stale_seek(handle.ino(), offset, what)).await
     }

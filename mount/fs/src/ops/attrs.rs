@@ -51,22 +51,22 @@ pub enum SetTime {
 impl Fs {
     pub async fn getattr(&self, ino: u64, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
-        let request = pin!(self.resolve_stat(|| self.volume(ino).meta().attr(ino, timeout), timeout));
-        self.volume(ino).context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
+        let request = pin!(self.resolve_stat(|| self.volume().meta().attr(ino, timeout), timeout));
+        self.volume().context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
     }
 
     /// The root directory's attributes, or the last known values while the server is unreachable. Programs such as
     /// umount(8) only stat the mountpoint, and must not hang.
     pub async fn mountpoint(&self, timeout: &WaitLimit) -> Result<Stat, FsError> {
         let root = self.inner.root;
-        let volume = self.root_volume();
+        let volume = self.volume();
         let known = || self.last_root_attr();
         Ok(self.stat(&volume.context().or_known(volume.meta().attr(root, timeout), known).await?))
     }
 
     /// The last known attributes, fetched only if there are none.
     pub(super) async fn last_or_fetch_attr(&self, ino: Ino, timeout: &WaitLimit) -> Result<Attr, FsError> {
-        let volume = self.volume(ino);
+        let volume = self.volume();
         let request = volume.meta().last_or_fetch_attr(ino, timeout);
         if ino == self.inner.root {
             volume.context().or_known(request, || self.last_root_attr()).await
@@ -78,7 +78,7 @@ impl Fs {
     /// Handles the kernel's `FORGET` of an inode.
     pub fn forgotten(&self, ino: u64) {
         let ino = self.ino(ino);
-        self.volume(ino).meta().forget_inode(ino);
+        self.volume().meta().forget_inode(ino);
     }
 
     /// Changes attributes. Earlier writes are sent first, so they cannot override the new size or times. With no field
@@ -94,7 +94,7 @@ impl Fs {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
         let size = change.size;
-        let volume = self.volume(ino);
+        let volume = self.volume();
         let _writing = size.map(|_| volume.writer().path_write());
         if let Some(size) = size {
             if size > Upload::MAX_FILE_BYTES {
@@ -125,7 +125,7 @@ impl Fs {
     fn truncate_to_same_size(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_only_truncate = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
-        let volume = self.volume(ino);
+        let volume = self.volume();
         let file = volume.writer().file(ino)?;
         let attr = volume.meta().cached_attr(ino)?;
         // A truncation must clear setuid, setgid and capabilities.
@@ -167,12 +167,12 @@ impl Fs {
         let (mut round, mut flushed) = (0, None);
         loop {
             let found = find().await?;
-            let Some(file) = self.volume(found.ino).writer().in_doubt(&found) else { return Ok(self.stat(&found)) };
+            let Some(file) = self.volume().writer().in_doubt(&found) else { return Ok(self.stat(&found)) };
             if flushed == Some(found.ino) {
                 return Ok(Stat { covering: None, ..self.stat_with_pending(&found, None) });
             }
             round += 1;
-            flushed = self.volume(found.ino).writer().resolve_doubt(&file, round, timeout).await?.then_some(found.ino);
+            flushed = self.volume().writer().resolve_doubt(&file, round, timeout).await?.then_some(found.ino);
         }
     }
 
@@ -181,14 +181,14 @@ impl Fs {
         // Read pending writes before the cache. An acknowledged write enters the cache before it leaves the buffer, and
         // both may have happened since `found` was read.
         let pending = match found.kind {
-            FileKind::File => self.volume(found.ino).writer().file(found.ino).and_then(|file| file.pending()),
+            FileKind::File => self.volume().writer().file(found.ino).and_then(|file| file.pending()),
             _ => None,
         };
         self.stat_with_pending(found, pending)
     }
 
     fn stat_with_pending(&self, found: &Attr, pending: Option<Pending>) -> Stat {
-        let (attr, is_valid) = self.volume(found.ino).meta().newest_attr(found);
+        let (attr, is_valid) = self.volume().meta().newest_attr(found);
         let mut stat = Stat { covering: is_valid.then(|| covering_lease(&attr)), ..self.stored_stat(&attr) };
         if let Some(pending) = pending {
             stat.size = stat.size.max(pending.end);

@@ -69,7 +69,7 @@ impl Drop for ListingState {
 impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
-        let failure_cursor = self.volume(dir).meta().refusals_seen(dir);
+        let failure_cursor = self.volume().meta().refusals_seen(dir);
         self.inner.handles.add_dir(DirHandle { dir, failure_cursor, state: Mutex::default() })
     }
 
@@ -109,10 +109,10 @@ impl Fs {
         }
         let request = pin!(self.entries_after(&handle, offset, stats, timeout));
         let stale = || self.stale_entries(handle.dir, offset, CACHED_ENTRIES, stats).map(Ok);
-        let (entries, is_end) = self.volume(handle.dir).context().or_stale(request, stale).await?;
+        let (entries, is_end) = self.volume().context().or_stale(request, stale).await?;
         // The kernel needs no lookup to use an entry that came with its attributes.
         for entry in entries.iter().filter(|_| stats) {
-            self.volume(handle.dir).client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);
+            self.volume().client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);
         }
         out.extend(entries);
         if is_end {
@@ -132,7 +132,7 @@ impl Fs {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut request_guard) = (true, None);
-        let volume = self.volume(handle.dir);
+        let volume = self.volume();
         let served = lock(&handle.state).served.take();
         if offset == 0 {
             // A rewind must not reuse the old page.
@@ -196,7 +196,7 @@ impl Fs {
     /// An entry of a page, updated with this mount's changes since. Another mount's renames are not applied,
     /// because the page lacks the new names.
     fn listed_entry(&self, dir: Ino, page: &Page, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let meta = self.volume(dir).meta();
+        let meta = self.volume().meta();
         let is_own_change = || !meta.is_outdated(dir, page);
         let is_deleted = || meta.last_attr(listed.attr.ino).is_some_and(|attr| attr.nlink == 0);
         let stat = match meta.cached_name(dir, &listed.name) {
@@ -216,7 +216,7 @@ impl Fs {
 
     /// The attributes for a listed entry. If they depend on the reply to a write, the kernel must not cache them.
     fn listed_stat(&self, attr: &Attr) -> Stat {
-        match self.volume(attr.ino).writer().in_doubt(attr) {
+        match self.volume().writer().in_doubt(attr) {
             Some(_) => Stat { covering: None, ..self.stat(attr) },
             None => self.stat(attr),
         }
@@ -235,14 +235,14 @@ impl Fs {
         }
         let parent = match dir == self.inner.root {
             true => dir,
-            false => self.volume(dir).meta().last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
+            false => self.volume().meta().last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
         };
         out.push(dot(b"..", parent, 2));
     }
 
     /// The entries after `offset` and whether they are the last, if the whole directory is cached.
     fn cached_entries(&self, handle: &DirHandle, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let meta = self.volume(handle.dir).meta();
+        let meta = self.volume().meta();
         // Read first: if the lease ends in between, the entries count as outdated.
         let lease = meta.dir_lease(handle.dir);
         let entries = meta.cached_listing(handle.dir, offset, CACHED_ENTRIES)?;
@@ -278,7 +278,7 @@ impl Fs {
                 }
             }
         };
-        let volume = self.volume(handle.dir);
+        let volume = self.volume();
         let page = match next_page {
             // If the prefetch has failed or timed out, fetch the page again.
             Some(next_page) => match volume.client().wait(next_page, timeout).await? {

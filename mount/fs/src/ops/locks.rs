@@ -18,7 +18,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        let locks = self.volume(open.ino()).locks();
+        let locks = self.volume().locks();
         if !wait && locks.is_wal_connection(open.ino(), &call) {
             return locks.lock_wal_connection(handle, &open, call, mode, timeout).await;
         }
@@ -28,7 +28,7 @@ impl Fs {
     /// Releases an owner's locks in a range, once the file's writes are acknowledged.
     pub async fn unlock(&self, handle: u64, call: LockCall, timeout: &WaitLimit) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.volume(open.ino()).locks().unlock(&open, call, timeout).await
+        self.volume().locks().unlock(&open, call, timeout).await
     }
 
     /// Finds a conflicting lock of another owner.
@@ -40,7 +40,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<Option<LockHolder>, FsError> {
         let open = self.inner.handles.file(handle)?;
-        let locks = self.volume(open.ino()).locks();
+        let locks = self.volume().locks();
         if locks.is_wal_connection(open.ino(), &call) {
             return locks.test_wal_connection(&open, call, mode, timeout).await;
         }
@@ -50,7 +50,7 @@ impl Fs {
     /// [`Fs::release`], which also ends the byte-range locks of `owners`.
     pub fn release_and_unlock(&self, handle: u64, owners: &[u64]) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.volume(open.ino()).locks().unlock_owners(open.file(), owners);
+        self.volume().locks().unlock_owners(open.file(), owners);
         self.release(handle)
     }
 
@@ -65,7 +65,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let flushed = self.flush_interruptibly(handle, timeout, exit_timeout).await;
         let file = self.inner.handles.file(handle)?.file().clone();
-        self.volume(file.ino()).locks().unlock_process(&file, owner, timeout).await;
+        self.volume().locks().unlock_process(&file, owner, timeout).await;
         flushed
     }
 }

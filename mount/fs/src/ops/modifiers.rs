@@ -22,7 +22,7 @@ impl Fs {
         let (dir, (uid, gid)) = (self.ino(dir), self.new_owner(who));
         let (kind, mode, umask) = (FileKind::File, mode & 0o7777, who.umask);
         let new = NewInode { kind, mode, umask, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
-        let volume = self.volume(dir);
+        let volume = self.volume();
         let create = || volume.meta().create_tmpfile(dir, new.clone(), timeout);
         let attr = self.add_unreserved_inode(dir, create, timeout).await?;
         let (handle, pages) = volume.writer().create_handle(&attr, append, false);
@@ -37,7 +37,7 @@ impl Fs {
         name: &Name,
         timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
-        let volume = self.volume(file.ino());
+        let volume = self.volume();
         // The name must never show a partial file.
         volume.writer().wait_acknowledged(file, timeout).await?;
         volume.writer().check_complete(file.ino())?;
@@ -56,7 +56,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let (from_dir, to_dir, from, to) = (self.ino(from.0), self.ino(to.0), Name::new(from.1)?, Name::new(to.1)?);
-        let volume = self.volume(from_dir);
+        let volume = self.volume();
         self.before_rename((from_dir, &from), (to_dir, &to), timeout).await?;
         let upload = Upload::Rename { from_dir, from, to_dir, to, how };
         let rename = || volume.meta().rename_with_whiteout(upload.clone(), self.new_owner(who), timeout);
@@ -76,7 +76,7 @@ impl Fs {
             result => return result,
         }
         drop(self.reserve_inode(dir, timeout).await?);
-        self.volume(dir).client().free_unused();
+        self.volume().client().free_unused();
         add().await
     }
 }

@@ -29,7 +29,7 @@ pub struct NewNode {
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        let (volume, start) = (self.volume(dir), tokio::time::Instant::now());
+        let (volume, start) = (self.volume(), tokio::time::Instant::now());
         let request = pin!(self.resolve_stat(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
         let stat = volume.context().or_stale(request, || self.stale_lookup(dir, &name)).await;
         // The kernel looks a name up before it creates it.
@@ -47,7 +47,7 @@ impl Fs {
         tokio::select! {
             biased;
             found = &mut request => return found,
-            () = self.volume(self.ino(dir)).context().until_offline() => {}
+            () = self.volume().context().until_offline() => {}
         }
         match self.last_known(dir, name).filter(|known| known.kind == FileKind::Dir) {
             Some(known) => Ok(known),
@@ -58,20 +58,20 @@ impl Fs {
     /// The last known attributes for a name, for use when the server is unreachable. The result must not be cached.
     pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
         let dir = self.ino(dir);
-        let volume = self.volume(dir);
+        let volume = self.volume();
         let ino = volume.meta().last_inode(dir, &Name::new(name).ok()?)?;
         Some(Stat { covering: None, ..self.stat(&volume.meta().last_attr(ino)?) })
     }
 
     /// A name's cached attributes, if a valid lease covers them.
     pub fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
-        let Found::Entry(attr) = self.volume(dir).meta().cached_name(dir, name)? else { return None };
+        let Found::Entry(attr) = self.volume().meta().cached_name(dir, name)? else { return None };
         Some(attr)
     }
 
     /// Lets creates in quick succession keep or take a directory's delegation although other clients use it.
     pub fn enable_bursts(&self) {
-        self.root_volume().meta().enable_bursts();
+        self.volume().meta().enable_bursts();
     }
 
     /// Creates a file, FIFO, socket or device. [`Fs::create`] also opens the file.
@@ -83,7 +83,7 @@ impl Fs {
         node: NewNode,
         timeout: &WaitLimit,
     ) -> Result<Stat, FsError> {
-        let _writing = self.root_volume().writer().path_write();
+        let _writing = self.volume().writer().path_write();
         let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
         Ok(self.stat(&attr))
     }
@@ -114,7 +114,7 @@ impl Fs {
         }
         let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
         let attr = self.create_inode(who, self.ino(dir), name, node, Some(target), timeout).await?;
-        self.volume(attr.ino).meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
+        self.volume().meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
         Ok(self.stat(&attr))
     }
 
@@ -142,7 +142,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
         let (uid, gid) = self.new_owner(who);
-        let volume = self.volume(dir);
+        let volume = self.volume();
         let new = NewInode {
             kind: node.kind,
             mode: node.mode & 0o7777,
@@ -187,7 +187,7 @@ impl Fs {
         (mut reservation, mut has_requested): (InodeReservation, bool),
         timeout: &WaitLimit,
     ) -> Result<Attr, FsError> {
-        let volume = self.volume(dir);
+        let volume = self.volume();
         loop {
             let has_reservation = reservation.try_reserve(volume.client());
             let new = NewInode { reserved: has_reservation, ..new.clone() };
@@ -210,7 +210,7 @@ impl Fs {
     /// [`Fs::readlink`] without a new access time.
     pub(super) async fn link_target(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
-        let volume = self.volume(ino);
+        let volume = self.volume();
         if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);
         }
@@ -235,7 +235,7 @@ impl Fs {
     }
 
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &WaitLimit) -> Result<(), FsError> {
-        let volume = self.volume(dir);
+        let volume = self.volume();
         volume.writer().before_publishing_name(dir, name, timeout).await?;
         let is_guarded = self.guards_saves() && matches!(delete, Delete::Unlink { .. });
         let old = is_guarded.then(|| self.old_file_at(dir, name));
@@ -249,7 +249,7 @@ impl Fs {
 
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
-        let volume = self.volume(ino);
+        let volume = self.volume();
         if let Some(file) = volume.writer().file(ino).filter(|file| file.is_tmpfile()) {
             return self.link_tmpfile(&file, dir, &name, timeout).await;
         }
@@ -275,7 +275,7 @@ impl Fs {
         to: (Ino, &Name),
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let volume = self.volume(from.0);
+        let volume = self.volume();
         for (dir, name) in [from, to] {
             volume.writer().before_publishing_name(dir, name, timeout).await?;
         }
@@ -294,7 +294,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
-        let volume = self.volume(from_dir);
+        let volume = self.volume();
         self.before_rename((from_dir, &from), (to_dir, &to), timeout).await?;
         let old = self.replaced_by_rename((from_dir, &from), (to_dir, &to));
         let locally = || {
@@ -317,7 +317,7 @@ impl Fs {
     /// The file whose new content may still have to be written after a rename. A finished file replaces its target
     /// atomically, which leaves the target of a file that is still open, and a file that gets a backup's name.
     fn replaced_by_rename(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Option<OldFile> {
-        let volume = self.volume(from.0);
+        let volume = self.volume();
         let moved = self.guards_saves().then(|| volume.meta().last_inode(from.0, from.1))??;
         if to.1.as_bytes().starts_with(from.1.as_bytes()) && from.0 == to.0 {
             return volume
@@ -335,12 +335,12 @@ impl Fs {
     fn after_rename(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
         for (dir, name) in &names {
-            let volume = self.volume(*dir);
+            let volume = self.volume();
             if let Some(attr) = volume.meta().last_inode(*dir, name).and_then(|ino| volume.meta().last_attr(ino)) {
                 volume.client().names().note(*dir, name.as_bytes(), attr.ino, attr.kind);
             }
         }
-        let inodes = names.iter().filter_map(|(dir, name)| self.volume(to.0).meta().last_inode(*dir, name)).collect();
+        let inodes = names.iter().filter_map(|(dir, name)| self.volume().meta().last_inode(*dir, name)).collect();
         let is_kept = |(dir, name): &(Ino, &Name)| {
             !self.showing().name(self.inner.kernel.kernel_ino(*dir), name.as_bytes()).is_zero()
         };

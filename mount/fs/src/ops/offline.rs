@@ -10,25 +10,25 @@ use proto::{Ino, Name};
 impl Fs {
     /// Keeps cached names, attributes and content readable while the server is unreachable. They may be stale.
     pub fn enable_offline_reads(&self) {
-        self.root_volume().meta().enable_offline_reads();
+        self.volume().meta().enable_offline_reads();
     }
 
     pub fn has_offline_reads(&self) -> bool {
-        self.root_volume().context().has_offline_reads()
+        self.volume().context().has_offline_reads()
     }
 
     /// Whether reads may return stale data right now.
     pub fn serves_stale(&self) -> bool {
-        self.root_volume().context().serves_stale()
+        self.volume().context().serves_stale()
     }
 
     /// Whether closing this filesystem would discard names that are kept for offline reads.
     pub fn has_offline_names(&self) -> bool {
-        self.root_volume().meta().has_last_names()
+        self.volume().meta().has_last_names()
     }
 
     pub async fn until_offline(&self) {
-        self.root_volume().context().until_offline().await;
+        self.volume().context().until_offline().await;
     }
 
     pub fn last_root_stat(&self) -> Stat {
@@ -36,15 +36,15 @@ impl Fs {
     }
 
     pub(super) fn last_root_attr(&self) -> Attr {
-        self.root_volume().meta().last_attr(self.inner.root).unwrap_or_else(|| self.inner.root_attr.clone())
+        self.volume().meta().last_attr(self.inner.root).unwrap_or_else(|| self.inner.root_attr.clone())
     }
 
     pub(super) fn stale_stat(&self, ino: Ino) -> Option<Stat> {
-        Some(self.stat(&self.volume(ino).meta().last_attr(ino)?))
+        Some(self.stat(&self.volume().meta().last_attr(ino)?))
     }
 
     pub(super) fn stale_lookup(&self, dir: Ino, name: &Name) -> Option<Result<Stat, FsError>> {
-        match self.volume(dir).meta().last_name(dir, name)? {
+        match self.volume().meta().last_name(dir, name)? {
             Found::Entry(attr) => Some(Ok(self.stat(&attr))),
             Found::Absent => Some(Err(FsError::refused(Refusal::NotFound))),
             Found::Inode(_) => None,
@@ -59,7 +59,7 @@ impl Fs {
         limit: usize,
         stats: bool,
     ) -> Option<(Vec<DirEntry>, bool)> {
-        let entries = self.volume(dir).meta().last_listing(dir, offset, limit)?;
+        let entries = self.volume().meta().last_listing(dir, offset, limit)?;
         let is_end = entries.len() < limit;
         let shown = |CachedEntry { name, hash, ino, kind, .. }| {
             let stat = if stats { Some(self.stale_stat(ino)?) } else { None };

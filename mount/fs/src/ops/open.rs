@@ -49,7 +49,7 @@ impl Fs {
     /// Like [`Fs::open`], but a write-only open prefetches no content.
     pub async fn open_as(&self, ino: u64, how: OpenHow, timeout: &WaitLimit) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
-        let volume = self.volume(ino);
+        let volume = self.volume();
         // Register the file before the request, so that a notification of its last unlink finds it open.
         let file = volume.writer().acquire_file(ino);
         let request = pin!(volume.lookahead().open_version(ino, how.reads, timeout));
@@ -78,15 +78,15 @@ impl Fs {
     ) -> Result<(Stat, Opened), FsError> {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;
-        let _writing = self.root_volume().writer().path_write();
+        let _writing = self.volume().writer().path_write();
         let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
-        let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
+        let (handle, pages) = self.volume().writer().create_handle(&attr, how.append, bypasses);
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }
 
     /// Lets the change feed record closes. The caller must then use [`Fs::note_access_mode`].
     pub fn enable_close_reports(&self) {
-        self.root_volume().writer().enable_close_reports();
+        self.volume().writer().enable_close_reports();
     }
 
     /// Records a handle as writable if its open(2) flags say so. While it is open, the change feed reports no close of
@@ -110,7 +110,7 @@ impl Fs {
     /// Releases a handle after its last close(). Remaining writes and unlocks finish in the background.
     pub fn release(&self, handle: u64) -> Result<(), FsError> {
         let (number, (handle, pattern)) = (handle, self.inner.handles.remove_file(handle)?);
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.lookahead().record_close(handle.ino(), &pattern);
         volume.locks().unlock_handle(number, &handle);
         volume.writer().close_handle(&handle);

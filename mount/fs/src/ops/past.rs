@@ -119,7 +119,7 @@ impl Past<'_> {
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, FsError> {
         match self.view(View::Readlink { ino }).await?.outcome {
-            Outcome::Link(target) => Ok(self.fs.root_volume().context().decrypt_target(&target)?.into()),
+            Outcome::Link(target) => Ok(self.fs.volume().context().decrypt_target(&target)?.into()),
             _ => Err(FsError::WrongAnswer { op: "readlink" }),
         }
     }
@@ -147,7 +147,7 @@ impl Past<'_> {
     pub async fn open(&self, ino: Ino, from: u64) -> Result<PastFile, FsError> {
         let Reply { outcome, payload, .. } = self.view(View::Extents { ino, from, limit: PAGE_EXTENTS }).await?;
         if let Outcome::Extents { attr, extents: stored, end } = outcome {
-            self.fs.root_volume().chunks().cache_inline(&stored, &payload);
+            self.fs.volume().chunks().cache_inline(&stored, &payload);
             let mut extents = ExtentMap::default();
             let known = from..extents.insert_page(from, &stored, end);
             if !known.is_empty() {
@@ -158,7 +158,7 @@ impl Past<'_> {
     }
 
     pub async fn read(&self, file: &mut PastFile, reader: Reader, offset: u64, len: u32) -> Result<Bytes, FsError> {
-        let (volume, end) = (self.fs.root_volume(), file.size.min(offset.saturating_add(len.into())));
+        let (volume, end) = (self.fs.volume(), file.size.min(offset.saturating_add(len.into())));
         let mut data = BytesMut::with_capacity(end.saturating_sub(offset) as usize);
         while offset + (data.len() as u64) < end {
             let parts = self.parts(file, offset + data.len() as u64, end).await?;
@@ -209,7 +209,7 @@ impl Past<'_> {
         };
         let shown = stored.iter().filter(|(name, _)| &name[..] != Rights::CAPABILITY);
         shown
-            .map(|(name, value)| Ok((name.to_vec(), self.fs.root_volume().context().decrypt_xattr(value)?.into())))
+            .map(|(name, value)| Ok((name.to_vec(), self.fs.volume().context().decrypt_xattr(value)?.into())))
             .collect()
     }
 

@@ -19,12 +19,12 @@ impl Fs {
 
     /// The ACL in the last cached attributes, which may be outdated.
     pub fn last_acl(&self, ino: u64, which: AclKind) -> Option<Bytes> {
-        self.shown_acl(&self.root_volume().meta().last_attr(self.ino(ino))?, which).ok()
+        self.shown_acl(&self.volume().meta().last_attr(self.ino(ino))?, which).ok()
     }
 
     /// The inode under a name, if a lease covers that name.
     pub fn leased_inode(&self, dir: u64, name: &[u8]) -> Option<Ino> {
-        match self.root_volume().meta().cached_name(self.ino(dir), &Name::new(name).ok()?)? {
+        match self.volume().meta().cached_name(self.ino(dir), &Name::new(name).ok()?)? {
             Found::Entry(attr) => Some(attr.ino),
             Found::Inode(ino) => Some(ino),
             Found::Absent => None,

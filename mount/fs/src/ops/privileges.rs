@@ -48,7 +48,7 @@ impl Fs {
         if uid == 0 {
             return Ok(());
         }
-        let attr = self.volume(ino).meta().attr(ino, timeout).await?;
+        let attr = self.volume().meta().attr(ino, timeout).await?;
         // Before Linux 5.11, the kernel clears these bits with a setattr on behalf of the writer.
         let clears_setid =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
@@ -61,7 +61,7 @@ impl Fs {
     /// Whether an open file may have setuid, setgid or capabilities, so that a write needs [`Fs::disarm`] first.
     pub fn is_armed(&self, ino: u64) -> bool {
         let ino = self.ino(ino);
-        let known = self.volume(ino).meta().last_attr(ino);
+        let known = self.volume().meta().last_attr(ino);
         known.is_none_or(|attr| attr.mode & (SETUID | SETGID) != 0 || has_capability(&attr))
     }
 
@@ -84,7 +84,7 @@ impl Fs {
         is_in_group: impl FnOnce(u32) -> bool,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let attr = self.volume(self.ino(ino)).meta().last_or_fetch_attr(self.ino(ino), timeout).await?;
+        let attr = self.volume().meta().last_or_fetch_attr(self.ino(ino), timeout).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, timeout).await?;
         }
@@ -124,7 +124,7 @@ impl Fs {
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.volume(ino).meta().last_or_fetch_attr(ino, timeout).await?;
+        let attr = self.volume().meta().last_or_fetch_attr(ino, timeout).await?;
         let mode = self.mode_without_setid(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);

@@ -44,7 +44,7 @@ impl Fs {
         if !appends && let written @ 1.. = self.overwrite(handle, offset, data, timeout).await? {
             return Ok(QuotaOutcome::Written(written));
         }
-        match self.volume(handle.ino()).client().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
+        match self.volume().client().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
             (Some(reservation), _) => Ok(QuotaOutcome::Reserved(reservation)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
@@ -67,7 +67,7 @@ impl Fs {
         range: Range<u64>,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let attr = self.volume(ino).meta().attr(ino, timeout).await?;
+        let attr = self.volume().meta().attr(ino, timeout).await?;
         let filled = attr.allocated.min(attr.size.saturating_sub(range.start));
         let bytes = (range.end - range.start).saturating_sub(filled) as usize;
         if bytes > 0 {
@@ -90,7 +90,7 @@ impl Fs {
     ) -> Result<Option<Reservation>, FsError> {
         let mut wait = INITIAL_RETRY_DELAY;
         let mut has_sent = of == Resource::Inodes;
-        let volume = self.volume(ino);
+        let volume = self.volume();
         loop {
             // In the last attempt, the server disregards the sessions that have not answered.
             let is_last = wait > MAX_RETRY_DELAY;
@@ -125,7 +125,7 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         let size = volume.meta().attr(handle.ino(), timeout).await?.size;
         let mut written = 0;
@@ -152,7 +152,7 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<usize, FsError> {
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         let check_locks = || volume.locks().session_for_write(handle);
         let refused = match volume.writer().write_through(handle, offset, data, check_locks, timeout).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,

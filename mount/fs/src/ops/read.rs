@@ -21,7 +21,7 @@ impl Fs {
                 // Another mount has just replaced the chunk, or a merge has, which sends no invalidation.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
                     let ino = self.inner.handles.file(handle)?.ino();
-                    self.volume(ino).meta().forget_extents(ino);
+                    self.volume().meta().forget_extents(ino);
                     timeout.wait(tokio::time::sleep(wait)).await?;
                 }
                 done => return self.confirm_locks(handle, done?, timeout).await,
@@ -34,20 +34,20 @@ impl Fs {
     /// The key `memory_cache` of a mount's status. It covers the home and all shares.
     #[doc(hidden)]
     pub fn memory_cache_status(&self) -> MemoryCacheStatus {
-        self.root_volume().chunks().cache_status()
+        self.volume().chunks().cache_status()
     }
 
     /// Tells whether downloads are so slow that the kernel should read little ahead.
     #[doc(hidden)]
     pub fn watch_thin_link(&self) -> tokio::sync::watch::Receiver<bool> {
-        self.root_volume().chunks().watch_thin_link()
+        self.volume().chunks().watch_thin_link()
     }
 
     /// Returns data read under a lock only once the lock is confirmed. A late reply may predate the end of the session,
     /// which only the next reply reveals, or may belong to the next session.
     async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         loop {
             // Read first: a reclaim that fails after the check must not count as a confirmation.
             let is_sure = handle.file().locks().session().is_none() || volume.client().are_locks_confirmed();
@@ -62,7 +62,7 @@ impl Fs {
 
     async fn read_once(&self, number: u64, offset: u64, len: u32, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let (handle, pattern) = self.inner.handles.file_to_read(number)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.locks().check_locks(&handle)?;
         let ino = handle.ino();
         if !handle.keeps_atime() {

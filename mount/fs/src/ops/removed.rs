@@ -23,7 +23,7 @@ impl Fs {
     /// The last cached attributes of a removed inode.
     pub fn removed_stat(&self, ino: u64) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
-        let attr = self.volume(ino).meta().last_attr(ino).ok_or(FsError::refused(Refusal::Stale))?;
+        let attr = self.volume().meta().last_attr(ino).ok_or(FsError::refused(Refusal::Stale))?;
         // A file was just found by its name, while a directory may be someone's working directory.
         let nlink = if attr.kind == FileKind::Dir { 0 } else { attr.nlink };
         Ok(Stat { nlink, covering: None, ..self.stat(&attr) })
@@ -32,7 +32,7 @@ impl Fs {
     /// Fails with `NotFound` if a removed inode had extended attributes, which are gone with it.
     pub fn check_no_removed_xattrs(&self, ino: u64) -> Result<(), FsError> {
         let ino = self.ino(ino);
-        let attr = self.volume(ino).meta().last_attr(ino).filter(|attr| !attr.has_xattrs);
+        let attr = self.volume().meta().last_attr(ino).filter(|attr| !attr.has_xattrs);
         attr.map(drop).ok_or(FsError::refused(Refusal::NotFound))
     }
 
@@ -46,7 +46,7 @@ impl Fs {
 
     /// The inode and the directories above it, as last cached.
     pub fn last_ancestors(&self, ino: u64) -> impl Iterator<Item = Ino> {
-        let parent = |ino: &Ino| self.volume(*ino).meta().parent(*ino).filter(|parent| parent != ino);
+        let parent = |ino: &Ino| self.volume().meta().parent(*ino).filter(|parent| parent != ino);
         std::iter::successors(Some(self.ino(ino)), parent).take(MAX_DEPTH)
     }
 
@@ -59,7 +59,7 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<Option<(Stat, OpenInode)>, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        let (meta, client) = (self.volume(dir).meta(), self.volume(dir).client());
+        let (meta, client) = (self.volume().meta(), self.volume().client());
         let is_needless = match meta.cached_name(dir, &name) {
             Some(Found::Entry(attr)) => attr.kind == FileKind::Dir,
             found => matches!(found, Some(Found::Absent)),
@@ -80,7 +80,7 @@ impl Fs {
     /// Links a file from [`Fs::lookup_and_open`] that has lost its last name since.
     pub async fn relink(&self, ino: u64, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
-        let (attr, _changing) = self.volume(ino).meta().link_remotely(ino, dir, &name, true, timeout).await?;
+        let (attr, _changing) = self.volume().meta().link_remotely(ino, dir, &name, true, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -97,7 +97,7 @@ impl Fs {
         let found = self.lookup_and_open(dir, name, timeout).await?;
         let own = found.filter(|(stat, _)| is_ordinary(stat) && stat.uid == uid && stat.mode & 0o600 == 0o600);
         let (mut stat, _open) = own.ok_or(FsError::refused(Refusal::Stale))?;
-        let _writing = self.root_volume().writer().path_write();
+        let _writing = self.volume().writer().path_write();
         let opened = self.open_as(stat.ino, OpenHow::of_flags(flags), timeout).await?;
         if flags & libc::O_TRUNC != 0 {
             let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };

@@ -61,7 +61,7 @@ impl Fs {
             self.inner.saves.is_guarded.store(true, Ordering::Relaxed);
             if client.role().can_write() {
                 client.keep_spare(self.config().dirty_bytes);
-                self.root_volume().meta().prefetch_clone_support();
+                self.volume().meta().prefetch_clone_support();
             }
         }
     }
@@ -71,12 +71,12 @@ impl Fs {
     }
 
     pub(super) fn old_file(&self, ino: Ino) -> OldFile {
-        OldFile { ino, bytes: self.volume(ino).meta().last_attr(ino).map_or(0, |attr| self.stat(&attr).blocks * 512) }
+        OldFile { ino, bytes: self.volume().meta().last_attr(ino).map_or(0, |attr| self.stat(&attr).blocks * 512) }
     }
 
     /// The file that a name last referred to. An unknown one counts as empty.
     pub(super) fn old_file_at(&self, dir: Ino, name: &Name) -> OldFile {
-        let ino = self.volume(dir).meta().last_inode(dir, name);
+        let ino = self.volume().meta().last_inode(dir, name);
         ino.map_or(OldFile { ino: dir, bytes: 0 }, |ino| self.old_file(ino))
     }
 
@@ -88,7 +88,7 @@ impl Fs {
         locally: impl Fn() -> Option<Result<T, FsError>>,
         timeout: &WaitLimit,
     ) -> Result<Option<T>, FsError> {
-        let volume = self.root_volume();
+        let volume = self.volume();
         volume.meta().wait_for_slots(if old.is_some() { SAVE_SLOTS } else { 1 }, timeout).await?;
         let Some(old) = old else { return locally().transpose() };
         let can_save = volume.client().has_spare(self.quota_for(old))
@@ -104,7 +104,7 @@ impl Fs {
     /// Reserves what a save lacks, and makes sure that the server replies. The save's first write would need this round
     /// trip otherwise.
     async fn ask_server(&self, old: OldFile, timeout: &WaitLimit) -> Result<(), FsError> {
-        let (volume, client, bytes) = (self.root_volume(), self.client(), self.quota_for(old));
+        let (volume, client, bytes) = (self.volume(), self.client(), self.quota_for(old));
         if lock(&self.inner.saves.recent).shortage.is_none_or(|at| at.elapsed() >= SHORTAGE_PAUSE) {
             client.wait(client.reserve_spare(bytes), timeout).await?;
             // The step goes ahead all the same, because it may free the quota.
@@ -144,7 +144,7 @@ impl Fs {
     pub(super) fn create_failed(&self, old: Option<OldFile>, error: &FsError) {
         if let Some(old) = old.filter(|old| old.bytes > 0 && self.is_outage(error)) {
             let what = "was removed, and an outage then stopped its save; see `kfs versions`";
-            self.root_volume().context().note_file_loss(old.ino, what);
+            self.volume().context().note_file_loss(old.ino, what);
         }
     }
 

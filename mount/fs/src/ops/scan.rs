@@ -20,7 +20,7 @@ pub struct Scanned {
 impl Fs {
     /// Up to `limit` entries after `offset`. A removed directory has none.
     pub async fn scan(&self, dir: u64, offset: u64, limit: u32, timeout: &WaitLimit) -> Result<Scanned, FsError> {
-        let (dir, meta) = (self.ino(dir), self.root_volume().meta());
+        let (dir, meta) = (self.ino(dir), self.volume().meta());
         let cached = meta.cached_listing(dir, offset, limit as usize).and_then(|entries| {
             let is_last = entries.len() < limit as usize;
             meta.page_of(offset, entries, is_last, None)
@@ -59,7 +59,7 @@ impl Fs {
         {
             return Ok(Some((kernel.kernel_ino(dir), name)));
         }
-        let attr = unless_removed(self.root_volume().meta().attr(stored, timeout).await)?;
+        let attr = unless_removed(self.volume().meta().attr(stored, timeout).await)?;
         let Some(dir) = attr.and_then(|attr| attr.parent) else { return Ok(None) };
         let mut next = Some(0);
         while let Some(offset) = next {

@@ -18,10 +18,10 @@ impl Fs {
             client.record_times(times);
         }
         let fs = Fs::assemble(client, config, root, Some(self), Handles::of_generation(generation));
-        if self.root_volume().meta().has_bursts() {
+        if self.volume().meta().has_bursts() {
             fs.enable_bursts();
         }
-        if self.root_volume().writer().has_close_reports() {
+        if self.volume().writer().has_close_reports() {
             fs.enable_close_reports();
         }
         if self.guards_saves() {
@@ -34,7 +34,7 @@ impl Fs {
     }
 
     pub fn runtime(&self) -> &tokio::runtime::Handle {
-        self.root_volume().context().runtime()
+        self.volume().context().runtime()
     }
 
     pub fn is_whole_namespace(&self) -> bool {
@@ -47,7 +47,7 @@ impl Fs {
     }
 
     pub fn take_buffered_writes(&self) -> Vec<BufferedWrite> {
-        self.root_volume().writer().take_buffered()
+        self.volume().writer().take_buffered()
     }
 
     /// How far a directory is below the root. `NotFound` beyond `limit`.
@@ -58,7 +58,7 @@ impl Fs {
                 return Ok(depth);
             }
             // The path walk that led here has just loaded these attributes.
-            dir = self.volume(dir).meta().last_or_fetch_attr(dir, timeout).await?.parent.unwrap_or(dir);
+            dir = self.volume().meta().last_or_fetch_attr(dir, timeout).await?.parent.unwrap_or(dir);
         }
         Err(FsError::refused(Refusal::NotFound))
     }

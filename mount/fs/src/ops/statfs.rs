@@ -57,7 +57,7 @@ impl Fs {
         if let Some(statfs) = lock(&self.inner.statfs.0).value.filter(|_| is_fresh && !is_limited) {
             return Ok(statfs);
         }
-        let volume = self.root_volume();
+        let volume = self.volume();
         let request = async {
             let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
@@ -74,7 +74,7 @@ impl Fs {
     /// waiting.
     pub async fn statfs_at(&self, ino: u64, timeout: &WaitLimit) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
-        let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
+        let mut dirs = std::iter::once(ino).chain(self.volume().meta().parent(ino));
         let is_walk = dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN));
         // Near the quota, programs rely on the free space.
         let known = lock(&self.inner.statfs.0).value;
@@ -91,7 +91,7 @@ impl Fs {
             return;
         }
         let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
-        self.root_volume().context().on_background_reply(&self.inner, submitted, |inner, reply| {
+        self.volume().context().on_background_reply(&self.inner, submitted, |inner, reply| {
             let fs = Fs { inner };
             let mut last = lock(&fs.inner.statfs.0);
             (last.value, last.is_prefetching) = (reply.as_ref().and_then(Statfs::of).or(last.value), false);

@@ -28,7 +28,7 @@ impl Fs {
         exit_timeout: &WaitLimit,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.locks().check_locks(&handle)?;
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
@@ -50,7 +50,7 @@ impl Fs {
     /// acknowledged by the server.
     pub async fn fsync(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         volume.locks().check_locks(&handle)?;
         volume.writer().write_back(&handle, timeout, Progress::is_visible).await?;
         if !volume.client().stored(timeout).await? {
@@ -66,7 +66,7 @@ impl Fs {
     /// per handle if the server has refused a change in this directory.
     pub async fn fsyncdir(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        let volume = self.volume(handle.dir);
+        let volume = self.volume();
         if !volume.client().stored(timeout).await? {
             volume.meta().wait_all_acknowledged(timeout).await?;
         }
@@ -77,12 +77,12 @@ impl Fs {
     /// Fails once for each open directory in which the server has refused a locally completed change.
     pub fn report_refusals(&self, handle: u64) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        self.volume(handle.dir).meta().report_refusals(handle.dir, &handle.failure_cursor)
+        self.volume().meta().report_refusals(handle.dir, &handle.failure_cursor)
     }
 
     /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
     pub async fn fsync_all(&self, timeout: &WaitLimit) -> Result<(), FsError> {
-        let (writer, client) = (self.root_volume().writer(), self.client());
+        let (writer, client) = (self.volume().writer(), self.client());
         let (files, losses) = (writer.all_files(), self.losses().count());
         try_join_all(files.iter().map(|file| writer.wait_for(file, timeout, Progress::is_visible))).await?;
         if !client.stored(timeout).await? {
@@ -93,12 +93,12 @@ impl Fs {
     }
 
     pub fn losses(&self) -> &Losses {
-        self.root_volume().context().losses()
+        self.volume().context().losses()
     }
 
     /// Logs a loss that was found outside the filesystem, and lists it for the status and the next flush.
     pub fn note_loss(&self, what: &str) {
-        self.root_volume().context().note_loss(what);
+        self.volume().context().note_loss(what);
     }
 
     /// Records that the kernel could not write out a memory mapping. It keeps those pages as if they were stored, so
@@ -106,13 +106,13 @@ impl Fs {
     pub fn lose_mapped_write(&self, ino: u64, errno: i32) {
         let ino = self.ino(ino);
         let reason = format!("writing out its memory mapping failed: {}", std::io::Error::from_raw_os_error(errno));
-        self.volume(ino).context().record_loss(ino, FsError::Lost { ino: ino.0, reason, errno });
+        self.volume().context().record_loss(ino, FsError::Lost { ino: ino.0, reason, errno });
         self.inner.kernel.inval_pages(ino);
     }
 
     /// Makes the kernel write out all memory mappings. Unlike `sync -f`, it works for a detached mount.
     pub async fn write_out_mappings(&self) {
-        for file in self.root_volume().writer().all_files() {
+        for file in self.volume().writer().all_files() {
             if file.has_writers() {
                 self.inner.kernel.drop_pages(file.ino()).await;
             }
@@ -122,7 +122,7 @@ impl Fs {
     /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
     /// program has seen.
     pub async fn wait_for_replies(&self, timeout: &WaitLimit) -> Result<(), FsError> {
-        let volume = self.root_volume();
+        let volume = self.volume();
         let failure = volume.writer().drain(timeout).await?;
         volume.meta().wait_all_acknowledged(timeout).await?;
         // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
@@ -134,14 +134,14 @@ impl Fs {
 
     /// Whether any file is open, memory-mapped, or has unacknowledged writes.
     pub fn has_open_files(&self) -> bool {
-        !self.root_volume().writer().all_files().is_empty()
+        !self.volume().writer().all_files().is_empty()
     }
 
     /// Waits up to `limit` until all writes and changes so far are acknowledged. Returns the first write-back error,
     /// which the file's open handles still report too.
     pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
         let timeout = self.client().patience().at_most(limit);
-        let volume = self.root_volume();
+        let volume = self.volume();
         let failure = volume.writer().drain(&timeout).await?;
         volume.meta().wait_all_acknowledged(&timeout).await?;
         timeout.wait(self.send_access_times()).await??;

@@ -12,7 +12,8 @@ impl Fs {
     /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has
     /// changed. Other mounts see the result once the file is closed, at the latest.
     pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
-        let (set, volume) = (SetAttr { size: Some(0), ..set }, self.volume(self.ino(ino)));
+        let set = SetAttr { size: Some(0), ..set };
+        let volume = self.volume();
         let Some(file) = volume.writer().file(self.ino(ino)) else { return self.change_attr(ino, set, timeout).await };
         let (ino, change, writer) = (file.ino(), self.stored_change(&set)?, volume.writer());
         let _writing = writer.path_write();
@@ -31,13 +32,13 @@ impl Fs {
 
     pub fn is_open_for_writing(&self, ino: u64) -> bool {
         let ino = self.ino(ino);
-        self.volume(ino).writer().file(ino).is_some_and(|file| file.has_writers())
+        self.volume().writer().file(ino).is_some_and(|file| file.has_writers())
     }
 
     /// ftruncate(2) to size 0. It waits for the server as other changes do, but once submitted it succeeds, because the
     /// program's new content must follow it.
     pub(super) async fn empty_open_file(&self, ino: u64, set: SetAttr, timeout: &WaitLimit) -> Result<Stat, FsError> {
-        let (stat, writer) = (self.truncate_on_open(ino, set, timeout).await?, self.root_volume().writer());
+        let (stat, writer) = (self.truncate_on_open(ino, set, timeout).await?, self.volume().writer());
         if let Some(file) = writer.file(self.ino(ino))
             && let Ok(true) = writer.wait_for_truncation(&file, timeout).await
         {

@@ -23,7 +23,7 @@ impl KernelTtl {
     /// The TTL of an inode's attributes.
     pub fn attributes(&self, stat: &Stat) -> Duration {
         let ino = self.fs.ino(stat.ino);
-        let volume = self.fs.volume(ino);
+        let volume = self.fs.volume();
         let client = volume.client();
         let Some(covering) = stat.covering else { return Duration::ZERO };
         if !self.fs.inner.kernel.is_attached() || volume.meta().is_changing(&covering) {
@@ -40,7 +40,7 @@ impl KernelTtl {
     /// The TTL of a directory entry, or of its absence.
     pub fn name(&self, dir: u64, name: &[u8]) -> Duration {
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
-        let volume = self.fs.volume(dir);
+        let volume = self.fs.volume();
         let client = volume.client();
         let forgets = self.caches_names && self.fs.inner.kernel.forgets_names();
         // Expiring a name needs the directory's lock, so a recall would wait for one create per cached name.

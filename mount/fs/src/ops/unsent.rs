@@ -33,7 +33,7 @@ impl fmt::Display for Unsent {
 impl Fs {
     /// The unacknowledged requests, oldest first, followed by buffered writes that are in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
-        let volume = self.root_volume();
+        let volume = self.volume();
         let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
         let mut changes = self.client().unanswered();
         // Access times are best effort, and must neither delay nor fail an unmount.
@@ -46,7 +46,7 @@ impl Fs {
 
     /// The bytes written and not yet acknowledged.
     pub fn dirty_bytes(&self) -> usize {
-        let pending = self.root_volume().writer().all_files().into_iter().filter_map(|file| file.pending());
+        let pending = self.volume().writer().all_files().into_iter().filter_map(|file| file.pending());
         pending.map(|pending| pending.bytes as usize).sum()
     }
 }

@@ -10,7 +10,7 @@ use kfs_sys::warm::{Reply, Request, STEP_BYTES};
 impl Fs {
     pub async fn warm(&self, handle: u64, request: Request, timeout: &WaitLimit) -> Result<Reply, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         let chunks = volume.chunks();
         match request {
             Request::Capacity => chunks.warm_capacity(timeout).await,
@@ -30,7 +30,8 @@ impl Fs {
 
     /// One extent for each chunk in the [`STEP_BYTES`] from `offset`, including this mount's latest writes.
     async fn step(&self, handle: &FileHandle, offset: u64, timeout: &WaitLimit) -> Result<Vec<Extent>, FsError> {
-        let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
+        let ino = handle.ino();
+        let volume = self.volume();
         volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         volume.meta().wait_for_extent_changes(ino, timeout).await?;
         let mapped = volume.meta().content(ino, offset, offset.saturating_add(STEP_BYTES), timeout).await?;

@@ -12,7 +12,7 @@ impl Fs {
         let mut invalidations = self.client().invalidations();
         // A weak reference, so that this task does not keep an unused filesystem alive.
         let inner = Arc::downgrade(&self.inner);
-        proto::task::spawn_on(self.root_volume().context().runtime(), async move {
+        proto::task::spawn_on(self.volume().context().runtime(), async move {
             loop {
                 let received = invalidations.recv().await;
                 let Some(fs) = Fs::upgrade(&inner) else { return };
@@ -25,7 +25,7 @@ impl Fs {
                         }
                     }
                     Ok(Invalidation::All) | Err(RecvError::Lagged(_)) => fs.all_invalidated(),
-                    Ok(Invalidation::Accessed { at, inodes }) => fs.root_volume().meta().set_atimes(at, &inodes),
+                    Ok(Invalidation::Accessed { at, inodes }) => fs.volume().meta().set_atimes(at, &inodes),
                     Ok(Invalidation::LastNameGone(_)) => {}
                     Err(RecvError::Closed) => return,
                 }
@@ -35,7 +35,7 @@ impl Fs {
 
     fn all_invalidated(&self) {
         self.inner.kernel.forget_all_pages_versions();
-        let volume = self.root_volume();
+        let volume = self.volume();
         for file in volume.writer().all_files() {
             volume.locks().find_lost_locks(&file);
             self.inner.kernel.inval_pages(file.ino());

@@ -25,7 +25,7 @@ impl Fs {
         if (how.syncs && handle.bypasses()) || self.client().has_bwlimit() {
             return Ok(None);
         }
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         let locked_in = volume.locks().session_for_write(&handle)?;
         match volume.writer().try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
             WriteAttempt::Written(written) => Ok(Some(written)),
@@ -52,7 +52,7 @@ impl Fs {
         let handle = self.inner.handles.file(number)?;
         let written = self.write_to(&handle, (offset, how.appends), data, timeout).await.inspect_err(|error| {
             if self.is_outage(error) {
-                self.root_volume().writer().record_failed_write(&handle, (!how.appends).then_some(offset), data);
+                self.volume().writer().record_failed_write(&handle, (!how.appends).then_some(offset), data);
             }
         })?;
         if how.syncs && handle.bypasses() {
@@ -71,7 +71,7 @@ impl Fs {
         self.client().pace_write(data.len(), timeout).await?;
         let started = Instant::now();
         let (mut data, mut reservation, mut end) = (data, None, None);
-        let volume = self.volume(handle.ino());
+        let volume = self.volume();
         loop {
             let freed = volume.writer().buffer_freed();
             tokio::pin!(freed);

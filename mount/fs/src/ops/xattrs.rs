@@ -84,7 +84,7 @@ impl Fs {
     }
 
     async fn xattrs(&self, ino: Ino, timeout: &WaitLimit) -> Result<Xattrs, FsError> {
-        let volume = self.volume(ino);
+        let volume = self.volume();
         let (request, last) = (pin!(volume.meta().xattrs(ino, timeout)), || volume.meta().last_xattrs(ino));
         match ino == self.inner.root {
             // `ls -l` of the mountpoint's parent asks for these.
@@ -100,7 +100,7 @@ impl Fs {
         value: Option<(&[u8], XattrHow)>,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let volume = self.volume(ino);
+        let volume = self.volume();
         volume.writer().before_publishing(ino, timeout).await?;
         let upload = match value {
             Some((value, how)) => {
