@@ -1,13 +1,6 @@
 //! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
-#[expect(dead_code, reason = "the filesystem's tests use the rest")]
-#[path = "../fs/tests/fs/cluster.rs"]
-mod cluster;
-#[expect(dead_code, reason = "the filesystem's tests use the rest")]
-#[path = "../fs/tests/fs/logs.rs"]
-mod logs;
-
-use crate::cluster::{CALLER, TestCluster, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use mount::client::WaitLimit;
 use mount::fs::{Fs, NewNode, ROOT, SetAttr};
 use mount::fuse::{Serving, serve};

@@ -22,17 +22,15 @@ mod repositories;
 mod script;
 mod share_keys;
 mod shrink;
-#[path = "../../../tests/support/simulated/mod.rs"]
-mod simulated;
 mod world;
 
 pub use kernel::current_host;
 
 use crate::model::host::Fault;
 use checker::Rule;
+use kfs_cluster::simulated::{self, cluster, link, trace, users};
 use proto::message::Role;
 use script::{Choice, Script, Setup};
-use simulated::{cluster, link, trace, users};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use world::{Outcome, run};

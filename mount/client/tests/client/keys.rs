@@ -1,10 +1,8 @@
 //! Clients refuse the keys that a server has chosen.
 
-mod double;
-
 use super::*;
-use double::LyingServer;
 use kfs_client::AccountError;
+use kfs_cluster::LyingServer;
 use proto::NamespaceId;
 use proto::keys::{NamespaceKey, PublicKey, ShareSecret};
 use proto::login::{DeviceCredential, DeviceSecret};
@@ -30,7 +28,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new(users: &[&str]) -> Fixture {
-        let cluster = TestCluster::in_memory();
+        let cluster = TestCluster::empty();
         let server = cluster.server().await;
         for name in users {
             cluster.add_user(name).await;

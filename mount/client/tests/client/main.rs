@@ -9,24 +9,20 @@ use kfs_client::{
     CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, LeaseGeneration, Reply, RequestOptions,
     Secret, SessionPosition, UsedDelegations, WaitLimit,
 };
+use kfs_cluster::{PASSWORD, TestCluster, user};
 use proto::chunk::ValuePurpose;
 use proto::frame::{Kind, frames};
 use proto::keys::KeyPair;
 use proto::log::altered::Altered;
-use proto::log::embedded::EmbeddedBroker;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
-use proto::log::memory::MemoryLog;
 use proto::log::{Log, REQUEST_PARTITIONS, Start, Topic};
 use proto::message::{
-    Delete, FileKind, Lease, NewInode, Op, Outcome, Owner, Piece, Quota, Refusal, Resource, Source, Upload, UserName,
-    View, WriteAt,
+    Delete, FileKind, Lease, NewInode, Op, Outcome, Owner, Piece, Quota, Refusal, Resource, Source, Upload, View,
+    WriteAt,
 };
 use proto::{Ino, Name};
-use server::admin::Admin;
 use server::admin::users::UserSpec;
 use server::data;
-use server::testing::{self, CheckedDir, TestServer};
-use server::{NewLog, ServerConfig};
+use server::testing::{self, TestServer};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,100 +30,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-const PASSWORD: &str = "unstretched test password";
 const TIMEOUT: Duration = Duration::from_secs(20);
-
-/// A log, a server's data directory and an optional embedded broker.
-struct TestCluster {
-    dir: Arc<CheckedDir>,
-    log: Arc<dyn Log>,
-    broker: Option<EmbeddedBroker>,
-}
-
-impl TestCluster {
-    fn in_memory() -> TestCluster {
-        TestCluster::with(Arc::new(MemoryLog::new()), None)
-    }
-
-    fn on_broker() -> TestCluster {
-        let broker = EmbeddedBroker::start("kfs").expect("a broker starts");
-        let log = kafka(&broker);
-        TestCluster::with(log, Some(broker))
-    }
-
-    fn with(log: Arc<dyn Log>, broker: Option<EmbeddedBroker>) -> TestCluster {
-        // The log output is shown when a test fails.
-        let _ = tracing_subscriber::fmt().with_test_writer().try_init();
-        let dir = CheckedDir::create();
-        data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
-        TestCluster { dir, log, broker }
-    }
-
-    fn data(&self) -> PathBuf {
-        self.dir.path().join("data")
-    }
-
-    /// A separate connection to the log, as another process would have.
-    fn another_log(&self) -> Arc<dyn Log> {
-        self.broker.as_ref().map_or_else(|| Arc::clone(&self.log), kafka)
-    }
-
-    async fn server(&self) -> TestServer {
-        let config = ServerConfig { on_new_log: NewLog::Refuse, ..ServerConfig::embedded(self.data()) };
-        let server = TestServer::start(config, self.another_log()).expect("starts");
-        server.ready().await.expect("becomes ready");
-        server
-    }
-
-    async fn admin(&self) -> Admin {
-        let identity = data::Identity::read(&self.data(), None).expect("reads");
-        let epoch = data::epoch(&self.data()).expect("known");
-        Admin::connect(&identity, epoch, Arc::clone(&self.log), TIMEOUT).await.expect("connects")
-    }
-
-    async fn add_user(&self, name: &str) {
-        let password = Zeroizing::new(PASSWORD.as_bytes().to_vec());
-        let spec = UserSpec { name: user(name), uid: 1000, gid: 1001, password, device: None };
-        self.admin().await.user_add(&[spec]).await.expect("adds");
-    }
-
-    /// Resets the password to the same value, which ends the user's sessions and replaces the key pair.
-    async fn set_password(&self, name: &str) {
-        let recovery = KeyPair::read_recovery(&self.dir.path().join("recovery.key")).expect("reads");
-        self.admin().await.user_passwd(&user(name), PASSWORD.as_bytes(), &recovery).await.expect("sets");
-    }
-
-    fn config(&self, name: &str) -> ClientConfig {
-        ClientConfig {
-            log: self.another_log(),
-            brokers: "test".to_owned(),
-            prefix: "kfs".to_owned(),
-            user: user(name),
-            secret: Secret::Password(Zeroizing::new(PASSWORD.to_owned())),
-            timeout: TIMEOUT,
-            hard: false,
-            journal: None,
-            clock: proto::clock::Clock::default(),
-        }
-    }
-
-    fn journaled(&self, name: &str) -> ClientConfig {
-        let journal = JournalConfig::new(self.dir.path().join("journal"), 64 << 20);
-        ClientConfig { journal: Some(journal), ..self.config(name) }
-    }
-}
 
 /// Marks a change as completed locally, without naming a delegation.
 fn without_delegations(as_of: LeaseGeneration) -> UsedDelegations {
     UsedDelegations { as_of, under: Vec::new() }
-}
-
-fn kafka(broker: &EmbeddedBroker) -> Arc<dyn Log> {
-    Arc::new(KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "kfs")).expect("connects"))
-}
-
-fn user(name: &str) -> UserName {
-    UserName::new(name).expect("a name")
 }
 
 fn name(name: &str) -> Name {
@@ -201,7 +108,7 @@ fn pattern(bytes: usize) -> Vec<u8> {
 
 #[kfs_macros::simulated_test]
 async fn a_login_needs_the_right_password_and_a_server() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let short_timeout = ClientConfig { timeout: Duration::from_secs(2), ..cluster.config("anna") };
     match Client::connect(short_timeout).await.err() {
         Some(ConnectError::NoServer { .. }) => {}
@@ -228,7 +135,7 @@ async fn a_login_needs_the_right_password_and_a_server() {
 /// Many machines log in together when a compute cluster starts.
 #[kfs_macros::simulated_test]
 async fn concurrent_logins_are_not_treated_as_password_guessing() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     cluster.add_user("anna").await;
     let logins: Vec<_> = (0..12).map(|_| tokio::spawn(Client::connect(cluster.config("anna")))).collect();
@@ -300,12 +207,12 @@ async fn changes_views_and_content(cluster: TestCluster) {
 
 #[kfs_macros::simulated_test]
 async fn changes_views_and_content_in_memory() {
-    changes_views_and_content(TestCluster::in_memory()).await;
+    changes_views_and_content(TestCluster::empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_views_and_content_on_a_broker() {
-    changes_views_and_content(TestCluster::on_broker()).await;
+    changes_views_and_content(TestCluster::empty_on_broker()).await;
 }
 
 /// The numbers of the requests in each record of the log that has any.
@@ -321,7 +228,7 @@ fn request_numbers(cluster: &TestCluster) -> Vec<Vec<u64>> {
 // Runs on one thread, so that background tasks run only at this test's await points.
 #[kfs_macros::simulated_test]
 async fn locally_completed_changes_share_a_record_with_later_requests() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.journaled("anna")).await.expect("connects");
@@ -382,7 +289,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
 /// Without a journal, the program waits for the server's reply, so batching would only delay it.
 #[kfs_macros::simulated_test]
 async fn changes_are_sent_immediately_without_a_journal() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -403,7 +310,7 @@ async fn changes_are_sent_immediately_without_a_journal() {
 /// Other clients may already have seen the state without the change.
 #[kfs_macros::simulated_test]
 async fn a_change_after_a_recall_or_in_a_later_session_does_not_complete_locally() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let a = Client::connect(cluster.journaled("anna")).await.expect("connects");
@@ -431,7 +338,7 @@ async fn a_change_after_a_recall_or_in_a_later_session_does_not_complete_locally
 
 #[kfs_macros::simulated_test]
 async fn leases_are_invalidated_before_a_change_is_acknowledged() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let a = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -471,7 +378,7 @@ async fn leases_are_invalidated_before_a_change_is_acknowledged() {
 
 #[kfs_macros::simulated_test]
 async fn a_server_crash_only_delays_requests() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -492,7 +399,7 @@ async fn a_server_crash_only_delays_requests() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broker_outage_only_delays_requests() {
-    let cluster = TestCluster::on_broker();
+    let cluster = TestCluster::empty_on_broker();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -514,7 +421,7 @@ async fn a_broker_outage_only_delays_requests() {
 
 #[kfs_macros::simulated_test]
 async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -547,7 +454,7 @@ async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
 
 #[kfs_macros::simulated_test]
 async fn a_client_does_not_continue_as_a_recreated_user() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
@@ -569,7 +476,7 @@ async fn a_client_does_not_continue_as_a_recreated_user() {
 /// Otherwise the later replay would overwrite the new client's changes.
 #[kfs_macros::simulated_test]
 async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let quota = Quota { bytes: Some(400_000), inodes: None };
@@ -610,7 +517,7 @@ async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
 
 #[kfs_macros::simulated_test]
 async fn the_next_client_replays_a_killed_clients_journal() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.journaled("anna")).await.expect("connects");
@@ -653,7 +560,7 @@ async fn the_next_client_replays_a_killed_clients_journal() {
 
 #[kfs_macros::simulated_test]
 async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
-    let cluster = TestCluster::in_memory();
+    let cluster = TestCluster::empty();
     let server = cluster.server().await;
     let line = format!("\u{feff}{PASSWORD}");
     let password = Zeroizing::new(line.clone().into_bytes());

@@ -3,8 +3,6 @@
 mod deltas;
 mod paths;
 mod private_files;
-#[path = "../../../../tests/support/simulated/mod.rs"]
-mod simulated;
 mod tree_commands;
 
-use simulated::{cluster, trace, users};
+use kfs_cluster::simulated::{self, cluster, trace, users};

@@ -1,6 +1,6 @@
 //! Access control lists, through the xattr calls that programs and the kernel use.
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::{Caller, CreateHow, NewNode, ROOT, SetAttr};
 use proto::message::{AclKind, FileKind, XattrHow};
 

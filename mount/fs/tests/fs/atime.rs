@@ -1,6 +1,6 @@
 //! Reads update atime locally at once and on other mounts soon, without waits or cache invalidations.
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs, ROOT, SetAttr, SetTime};
 use proto::Time;
 use std::time::Duration;

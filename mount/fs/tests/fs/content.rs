@@ -3,9 +3,9 @@
 mod fragmented;
 mod remote_changes;
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::locks::SlowKernel;
 use kfs_client::WaitLimit;
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use kfs_support::random::Random;
 use proto::Time;

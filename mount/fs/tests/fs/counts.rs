@@ -11,8 +11,8 @@ mod shared;
 mod sweep;
 mod thin;
 
-use crate::cluster::{CALLER, OWNERS, TestCluster, wait_limit};
 use kfs_client::WaitLimit;
+use kfs_cluster::{CALLER, OWNERS, TestCluster, wait_limit};
 use kfs_fs::{CreateHow, DirEntry, Fs, FsConfig, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;
 use proto::message::{FileKind, Refusal};

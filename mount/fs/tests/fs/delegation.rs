@@ -2,8 +2,8 @@
 
 mod truncation;
 
-use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
 use kfs_client::WaitLimit;
+use kfs_cluster::{CALLER, TestCluster, all_names, wait_limit};
 use kfs_fs::{CreateHow, Fs, LockCall, NewNode, ROOT, SetAttr, SetTime};
 use proto::clock::Clock;
 use proto::log::Topic;
@@ -142,7 +142,7 @@ async fn client_clock_jumps_do_not_affect_file_times() {
     let clock = {
         let hours = Arc::clone(&hours);
         Clock::new(move || {
-            crate::cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+            kfs_cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
         })
     };
     let (fs, p) = (cluster.fs_with_clock(clock).await, &wait_limit());
@@ -164,7 +164,7 @@ async fn new_times_never_precede_observed_times() {
     let clock = {
         let hours = Arc::clone(&hours);
         Clock::new(move || {
-            crate::cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
+            kfs_cluster::ticking_clock().nanos() + i128::from(hours.load(Ordering::Relaxed)) * HOUR_NANOS
         })
     };
     let (cluster, p) = (TestCluster::with_clock(clock).await, &wait_limit());

@@ -1,7 +1,7 @@
 //! A server whose disk fills up while writes are in flight.
 
-use crate::cluster::{TestCluster, all_names, wait_limit};
 use crate::quota::{close, make, write};
+use kfs_cluster::{TestCluster, all_names, wait_limit};
 use kfs_fs::ROOT;
 use proto::log::Topic;
 use server::disk::{Databases, Disk, Files, Space};

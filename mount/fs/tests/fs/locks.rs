@@ -1,9 +1,9 @@
 //! Locks between two mounts: visibility of writes under a lock, timeouts, interrupts and release on close.
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::content::make;
 use crate::slow::{RECORD_DELAY, unpack};
 use kfs_client::{CallError, WaitLimit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, Fs, Kernel, KernelInvalidation, LockCall};
 use proto::log::Topic;

@@ -2,13 +2,11 @@
 
 mod acls;
 mod atime;
-mod cluster;
 mod content;
 mod counts;
 mod delegation;
 mod full_server;
 mod locks;
-mod logs;
 mod names;
 mod owners;
 mod quota;

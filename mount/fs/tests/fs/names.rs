@@ -1,6 +1,6 @@
 //! Names, attributes, listings, links and extended attributes.
 
-use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, all_names, wait_limit};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, Fs, ROOT, SetAttr, SetTime};
 use proto::Time;

@@ -1,6 +1,6 @@
 //! How root and unprivileged mounts store and display owners.
 
-use crate::cluster::{TestCluster, wait_limit};
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{Caller, NewNode, Owners, ROOT, SetAttr, Stat};
 use proto::message::FileKind;
 

@@ -1,7 +1,7 @@
 //! When and how programs get quota errors.
 
-use crate::cluster::{CALLER, TestCluster, all_names, wait_limit};
 use kfs_client::WaitLimit;
+use kfs_cluster::{CALLER, TestCluster, all_names, wait_limit};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, Fs, ROOT, SetAttr, Statfs};
 use proto::log::Topic;

@@ -1,9 +1,9 @@
 //! Waits and timeouts behind a large backlog on a slow link.
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::content::{bytes, make};
 use futures_util::FutureExt;
 use kfs_client::WaitLimit;
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs, ROOT};
 use std::time::Duration;
 use tokio::sync::watch;

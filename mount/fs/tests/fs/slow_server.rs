@@ -1,8 +1,8 @@
 //! A server that reads uploads more slowly than Kafka takes them.
 
-use crate::cluster::TestCluster;
 use crate::content::{bytes, make};
 use kfs_client::WaitLimit;
+use kfs_cluster::TestCluster;
 use kfs_fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::time::Duration;

@@ -1,13 +1,9 @@
 //! Sync uploads nothing to a share whose key has changed. These devices keep no pins, as after a password reset.
 
-#[expect(dead_code, reason = "the client's tests use the rest")]
-#[path = "../../../client/tests/client/keys/double.rs"]
-mod double;
-
 use super::laptop::Laptop;
 use super::link::{Gate, Link};
 use super::script::User;
-use double::LyingServer;
+use kfs_cluster::LyingServer;
 use proto::keys::NamespaceKey;
 use proto::message::{Role, ShareInfo};
 use server::data::Identity;

@@ -1,8 +1,8 @@
 //! Reads of a file whose extent map takes several replies.
 
 use super::{make, write_all};
-use crate::cluster::{TestCluster, wait_limit};
 use kfs_client::WaitLimit;
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::CreateHow;
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Sizes and content when another mount changes a file that has unacknowledged local writes.
 
 use super::{close, make, read_all, write_all};
-use crate::cluster::{TestCluster, wait_limit};
 use kfs_client::WaitLimit;
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs, ROOT, SetAttr, Stat};
 use proto::log::Topic;
 use proto::message::RenameHow;

@@ -1,8 +1,8 @@
 //! The cost of writing and reading a large file sequentially.
 
 use super::{CHUNK, cost, costs_nothing, waited};
-use crate::cluster::{TestCluster, wait_limit};
 use crate::content::make;
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! The round trips to a file far down in a tree.
 
 use super::{make_small, waited};
-use crate::cluster::{CALLER, TestCluster, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::ROOT;
 use std::time::Duration;
 

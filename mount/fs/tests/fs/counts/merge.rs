@@ -1,7 +1,7 @@
 //! Files with very many extents.
 
 use super::*;
-use crate::cluster::OWNERS;
+use kfs_cluster::OWNERS;
 use kfs_fs::{FsConfig, MergeFrom};
 
 #[kfs_macros::simulated_test]

@@ -1,7 +1,7 @@
 //! The waits of programs that open many files, of any size and in any order.
 
 use super::{entries, make_files, noise, waits};
-use crate::cluster::{TestCluster, wait_limit};
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{DirEntry, Fs, OpenHow, ROOT};
 use std::time::Duration;
 

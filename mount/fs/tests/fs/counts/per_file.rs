@@ -1,8 +1,8 @@
 //! Programs that handle many files wait at most once per ten of them, under a quota.
 
 use super::{entries, make_files, waited};
-use crate::cluster::{CALLER, TestCluster, wait_limit};
 use crate::quota::close;
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::error::FsError;
 use kfs_fs::{CreateHow, Fs, LockCall, ROOT};
 use kfs_support::random::Random;

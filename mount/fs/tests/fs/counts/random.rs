@@ -1,8 +1,8 @@
 //! The cost of small reads at random places in a file that exceeds the cache.
 
 use super::{CHUNK, cost};
-use crate::cluster::{TestCluster, wait_limit};
 use crate::content::make;
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs};
 use proto::log::Topic;
 use std::ops::Range;

@@ -1,6 +1,6 @@
 //! The cost of two mounts creating files in one directory.
 
-use crate::cluster::{CALLER, TestCluster, wait_limit};
+use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::{CreateHow, Fs, ROOT};
 use proto::message::Refusal;
 

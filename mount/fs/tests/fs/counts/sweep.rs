@@ -2,7 +2,7 @@
 
 use super::bulk::reaches;
 use super::{CHUNK, entries, make_files, waits};
-use crate::cluster::{TestCluster, wait_limit};
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::ROOT;
 use std::time::Duration;
 

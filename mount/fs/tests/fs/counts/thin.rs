@@ -1,8 +1,8 @@
 //! The bytes and round trips of reading over a link with a 50 ms round trip, at 8 Mbit/s and without a limit.
 
 use super::{CHUNK, entries, make_files};
-use crate::cluster::{TestCluster, wait_limit};
-use crate::logs::Downlink;
+use kfs_cluster::logs::Downlink;
+use kfs_cluster::{TestCluster, wait_limit};
 use kfs_fs::{DirEntry, Fs, ROOT};
 use kfs_support::random::Random;
 use std::sync::Arc;

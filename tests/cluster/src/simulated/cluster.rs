@@ -3,6 +3,7 @@
 use super::link::{Gate, Link};
 use super::trace::{self, now_ms, sleep_ms};
 use super::users::{self, User};
+use crate::cluster::{connect_admin, login};
 use anyhow::{Result, ensure};
 use kfs_client::{ClientConfig, Secret};
 use kfs_engines::remote::Remote;
@@ -22,10 +23,8 @@ use server::{ServerConfig, Tasks, data};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, RwLock};
-use std::time::Duration;
 
 pub const ROUND_TRIP_MS: i64 = 100;
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// Long enough for the server to forget the sessions that made the template.
 const TEMPLATE_AGE_MS: i64 = 200_000;
 /// Unoptimised futures are large.
@@ -117,17 +116,8 @@ impl Cluster {
     }
 
     pub fn login(&self, user: User, log: Arc<dyn Log>) -> ClientConfig {
-        ClientConfig {
-            log,
-            brokers: "simulated".to_owned(),
-            prefix: "kfs".to_owned(),
-            user: user_name(user),
-            secret: Secret::Device(self.credentials[user as usize].clone()),
-            timeout: TIMEOUT,
-            hard: false,
-            journal: None,
-            clock: self.config.clock.clone(),
-        }
+        let secret = Secret::Device(self.credentials[user as usize].clone());
+        login(log, user_name(user), secret, self.config.clock.clone())
     }
 
     /// A client without latency.
@@ -161,8 +151,7 @@ impl Cluster {
     }
 
     async fn admin(&self) -> Result<Admin> {
-        let (identity, epoch) = (data::Identity::read(&self.config.data, None)?, data::epoch(&self.config.data)?);
-        Ok(Admin::connect(&identity, epoch, Arc::clone(&self.log), TIMEOUT).await?)
+        connect_admin(&self.config.data, Arc::clone(&self.log)).await
     }
 }
 
