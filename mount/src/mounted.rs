@@ -13,6 +13,9 @@ mod losses;
 mod metrics;
 mod read_ahead;
 mod relay;
+mod status;
+
+pub(crate) use status::MountStatus;
 
 pub use metrics::MountMetrics;
 
@@ -446,17 +449,26 @@ struct Control {
 
 impl Control {
     fn status_with(&self, users: &[String], conflicts: Option<Conflicts>) -> serde_json::Value {
-        let client = self.volumes.root().client().status();
-        let disk_cache = self.volumes.root().tier().map(DiskCache::status);
-        let (dirty_bytes, unsent) =
-            (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
-        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": disk_cache, "used_by": users,
-            "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
-            "failed_calls": self.volumes.failed_calls(), "losses": self.losses.all(),
-            "pending_bytes": Control::pending(&self.volumes).bytes,
-            "memory_cache": self.volumes.root().memory_cache_status(),
-            "speed": Speed::of(self.volumes.root().client()), "bwlimit": self.volumes.home().bwlimit(),
-            "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
+        let root = self.volumes.root();
+        json!(MountStatus {
+            client: root.client().status(),
+            shares: self.volumes.status(),
+            dirty_bytes: self.volumes.all().iter().map(|fs| fs.dirty_bytes() as u64).sum(),
+            pending_bytes: Some(Control::pending(&self.volumes).bytes),
+            unsent: self.volumes.unsent(),
+            failed_calls: self.volumes.failed_calls(),
+            losses: self.losses.all(),
+            conflicts,
+            disk_cache: root.tier().map(DiskCache::status),
+            memory_cache: root.memory_cache_status(),
+            used_by: users.to_vec(),
+            kafka: kfs_client::kafka::status(),
+            speed: Some(Speed::of(root.client())),
+            bwlimit: kfs_sys::rate::Rate(self.volumes.home().bwlimit()),
+            offline_reads: root.has_offline_reads(),
+            serving_stale: root.serves_stale(),
+            login_refused: root.client().is_login_refused(),
+        })
     }
 
     fn flush_for(&self, caller: flush::Caller, timeout: Duration) -> Flushing {

@@ -18,7 +18,7 @@ use kfs_sys::worker::{Tasks, Worker};
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::mutex::lock;
 use rustix::fs::{FlockOperation, flock, statvfs};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -80,7 +80,7 @@ pub enum DiskCacheError {
 }
 
 /// The disk cache's current usage and counters.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DiskCacheStatus {
     pub dir: PathBuf,
     /// The size at the last directory scan, plus this mount's additions since.

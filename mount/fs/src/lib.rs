@@ -38,6 +38,7 @@ mod write;
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use kernel::{Kernel, KernelInvalidation, Pages, ROOT};
 pub use locks::LockCall;
+pub use metrics::MemoryCacheStatus;
 pub use ops::{
     COPIED_HERE_BYTES, CreateHow, DirEntry, KernelTtl, NewNode, OpenHow, Opened, SetAttr, SetTime, Stat, Statfs,
     Unsent, WriteHow, acl_kind,

@@ -11,11 +11,11 @@ pub struct CacheReads {
     misses: AtomicU64,
 }
 
-#[derive(serde::Serialize)]
+#[derive(Default, serde::Serialize, serde::Deserialize)]
 pub struct MemoryCacheStatus {
-    hits: u64,
-    misses: u64,
-    max_bytes: usize,
+    pub hits: u64,
+    pub misses: u64,
+    pub max_bytes: usize,
 }
 
 impl CacheReads {

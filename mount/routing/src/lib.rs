@@ -27,4 +27,4 @@ pub use directory::is_virtual;
 pub use history::{is_past, past_attr_ttl};
 pub use router::{Entry, RouteError, Router};
 pub use source::{close, enter};
-pub use volumes::{Volumes, share_config};
+pub use volumes::{ShareStatus, Volumes, share_config};

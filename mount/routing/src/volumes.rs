@@ -12,7 +12,7 @@ use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
 use proto::NamespaceId;
 use proto::message::ShareInfo;
 use proto::mutex::lock;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -71,6 +71,13 @@ pub fn share_config(home: &FsConfig, share: &Client) -> FsConfig {
         merge_from: home.merge_from.filter(|_| role.can_write()),
         ..home.clone()
     }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct ShareStatus {
+    pub path: String,
+    pub access: String,
+    pub client: kfs_client::ClientStatus,
 }
 
 impl Volumes {
@@ -233,8 +240,12 @@ impl Volumes {
     }
 
     /// The open shares, for `kfs status`.
-    pub fn status(&self) -> serde_json::Value {
-        let status = |fs: &Fs| json!({ "path": self.path(fs), "access": fs.client().role().to_string(), "client": fs.client().status() });
+    pub fn status(&self) -> Vec<ShareStatus> {
+        let status = |fs: &Fs| ShareStatus {
+            path: self.path(fs),
+            access: fs.client().role().to_string(),
+            client: fs.client().status(),
+        };
         self.open_shares().iter().map(status).collect()
     }
 

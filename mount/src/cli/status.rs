@@ -3,20 +3,22 @@
 use super::displaced;
 use super::list::format_utc;
 use crate::location::Origin;
+use crate::mounted::MountStatus;
 use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use anyhow::Context;
+use indicatif::BinaryBytes;
 use kfs_client::conflicts::{Conflicts, ListedConflict};
-use kfs_client::speed::Speed;
-use kfs_client::{set_aside, unheld_journals};
+use kfs_client::{ClientStatus, JournalStatus, set_aside, unheld_journals};
+use kfs_fs::MemoryCacheStatus;
+use kfs_fs::disk_cache::DiskCacheStatus;
 use kfs_sync::status::{Phase, Report};
 use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
-use kfs_sys::rate::Rate;
 use proto::Time;
 use proto::outln;
 use proto::print::PrintError;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -106,9 +108,9 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     }
     for mut connection in connections {
         match show(&mut connection, args.json) {
-            Ok((text, is_online)) => {
+            Ok((text, checks_shares)) => {
                 outln!("{text}")?;
-                if is_online && !args.json {
+                if checks_shares {
                     displaced::warn(&displaced::in_mount(connection, SHARE_CHECK_TIMEOUT).unwrap_or_default());
                 }
             }
@@ -144,7 +146,7 @@ fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Also returns whether the mount is attached and online.
+/// Also returns whether to check the shares: only for the text form, if the mount is attached and online.
 fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, bool)> {
     let place = control::mounted_at(connection)?;
     let status = connection.status()?;
@@ -152,20 +154,13 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, b
     let mountpoint = place.as_ref().map_or_else(|| hello.mountpoint.clone(), |place| place.display().to_string());
     let replaced = place.iter().flat_map(|_| control::connect_replaced(hello));
     let replaced = Vec::from_iter(replaced.map(|earlier| earlier.hello().pid));
-    let is_online = place.is_some() && status["client"]["offline_ms"].is_null() && status["login_refused"] != true;
     if as_json {
         let whole = json!({ "mountpoint": mountpoint, "source": hello.source, "pid": hello.pid,
             "mounted": place.is_some(), "status": status, "replaced_pids": replaced });
-        return Ok((whole.to_string(), is_online));
+        return Ok((whole.to_string(), false));
     }
-    let client = &status["client"];
-    let number = |value: &Value| value.as_u64().unwrap_or(0);
-    let shares = || status["shares"].as_array().into_iter().flatten();
-    let total = |key: &str| number(&client[key]) + shares().map(|share| number(&share["client"][key])).sum::<u64>();
-    // Mounts of 0.1.3 and earlier lack the key. Their written content counts as dirty during its upload too.
-    let pending_bytes = status["pending_bytes"].as_u64();
-    let pending_bytes = pending_bytes.unwrap_or_else(|| number(&status["dirty_bytes"]).max(total("upload_bytes")));
-    let seconds = |value: &Value| number(value) as f64 / 1000.0;
+    let status = MountStatus::deserialize(status).context("cannot read the mount's status; pass --json to see it")?;
+    let is_online = place.is_some() && status.client.offline_ms.is_none() && !status.login_refused;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
     for pid in replaced {
         lines.push(format!("  the earlier mount (pid {pid}) still serves what programs had open in it"));
@@ -175,92 +170,76 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, b
     } else if place.is_none() {
         lines.push("  unmounted, sending pending changes in the background".to_owned());
     }
-    lines.push(connection_line(&status));
-    lines.push(format!(
-        "  pending: {} requests{}, {} of written content",
-        total("unanswered"),
-        match &client["oldest_unanswered_ms"] {
-            Value::Null => String::new(),
-            age => format!(" (the oldest for {:.1} s)", seconds(age)),
-        },
-        indicatif::BinaryBytes(pending_bytes),
-    ));
-    for unsent in status["unsent"].as_array().into_iter().flatten() {
-        lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
+    lines.extend([connection_line(&status), pending_line(&status)]);
+    lines.extend(status.unsent.iter().map(|unsent| format!("    {}", unsent.what)));
+    lines.extend(status.failed_calls.iter().map(|call| format!("  a failed call {call}")));
+    lines.extend(status.losses.iter().map(|loss| format!("  LOSS: {loss}")));
+    lines.extend(status.conflicts.iter().flat_map(conflict_lines));
+    lines.extend(storage_lines(&status));
+    if let Some(last_error) = &status.client.last_trouble {
+        let ago = indicatif::HumanDuration(Duration::from_millis(last_error.ago_ms));
+        lines.push(format!("  last error, {ago} ago: {}", last_error.what));
     }
-    for call in status["failed_calls"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        lines.push(format!("  a failed call {call}"));
+    for share in &status.shares {
+        let [path, access] = [&share.path, &share.access].map(kfs_sys::text::shown);
+        let state = if is_share_online(&status, &share.client) { "online" } else { "OFFLINE" };
+        lines.push(format!("  share {path} ({access}): {state}, {} pending requests", share.client.unanswered));
     }
-    for loss in status["losses"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        lines.push(format!("  LOSS: {loss}"));
-    }
-    lines.extend(conflict_lines(&status["conflicts"]));
-    match &client["journal"] {
-        Value::Null => lines.push("  no journal: close() waits for the server".to_owned()),
-        journal => {
-            lines.push(format!(
-                "  journal: {} requests, {} of {}, in {}",
-                number(&journal["entries"]),
-                indicatif::BinaryBytes(number(&journal["bytes"])),
-                indicatif::BinaryBytes(number(&journal["max_bytes"])),
-                journal["path"].as_str().unwrap_or("?")
-            ));
-            if let Some(why) = journal["broken"].as_str() {
-                lines.push(format!("  the journal does not work: {why}"));
-            }
-        }
-    }
-    if let disk_cache @ Value::Object(_) = &status["tier"] {
-        let (hits, misses) = (number(&disk_cache["hits"]), number(&disk_cache["misses"]));
-        lines.push(format!(
-            "  disk cache: {} of {}, in {}; had {hits} of {} pieces",
-            indicatif::BinaryBytes(number(&disk_cache["bytes"])),
-            indicatif::BinaryBytes(number(&disk_cache["max_bytes"])),
-            disk_cache["dir"].as_str().unwrap_or("?"),
-            hits + misses
-        ));
-        if let Some(why) = disk_cache["broken"].as_str() {
-            lines.push(format!("  cannot write to the disk cache: {why}"));
-        }
-    }
-    if let last_error @ Value::Object(_) = &client["last_trouble"] {
-        let ago = indicatif::HumanDuration(Duration::from_millis(number(&last_error["ago_ms"])));
-        lines.push(format!("  last error, {ago} ago: {}", last_error["what"].as_str().unwrap_or("?")));
-    }
-    for share in shares() {
-        let [path, access] = ["path", "access"].map(|key| kfs_sys::text::shown(share[key].as_str().unwrap_or("?")));
-        let state = if is_share_online(&status, share) { "online" } else { "OFFLINE" };
-        lines.push(format!(
-            "  share {path} ({access}): {state}, {} pending requests",
-            number(&share["client"]["unanswered"])
-        ));
-    }
-    lines.extend(kfs_client::kafka::status_lines(&status["kafka"]));
-    for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-        lines.push(format!("  used by {user}"));
-    }
+    lines.extend(kfs_client::kafka::status_lines(&status.kafka));
+    lines.extend(status.used_by.iter().map(|user| format!("  used by {user}")));
     lines.extend(speed_lines(&status).iter().map(|line| format!("  {line}")));
     Ok((lines.join("\n"), is_online))
 }
 
-/// Mounts of 0.1.2 and earlier do not report their speed.
-fn speed_lines(status: &Value) -> Vec<String> {
-    let Ok(speed) = Speed::deserialize(&status["speed"]) else { return Vec::new() };
-    let mut lines = Vec::from(speed.lines(Rate::deserialize(&status["bwlimit"]).unwrap_or_default()));
-    let [hits, misses, max_bytes] =
-        ["hits", "misses", "max_bytes"].map(|key| status["memory_cache"][key].as_u64().unwrap_or(0));
-    let (reads, size) = (hits + misses, indicatif::BinaryBytes(max_bytes));
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
+}
+
+fn pending_line(status: &MountStatus) -> String {
+    let clients = || status.shares.iter().map(|share| &share.client).chain([&status.client]);
+    let requests: usize = clients().map(|client| client.unanswered).sum();
+    // In mounts without `pending_bytes`, written content counts as dirty during its upload too.
+    let upload_bytes = clients().map(|client| client.upload_bytes).sum();
+    let bytes = BinaryBytes(status.pending_bytes.unwrap_or(status.dirty_bytes.max(upload_bytes)));
+    let oldest = status.client.oldest_unanswered_ms.map(|age| format!(" (the oldest for {:.1} s)", seconds(age)));
+    format!("  pending: {requests} requests{}, {bytes} of written content", oldest.unwrap_or_default())
+}
+
+fn storage_lines(status: &MountStatus) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(JournalStatus { path, bytes, max_bytes, entries, broken }) = &status.client.journal {
+        let [bytes, max_bytes] = [*bytes, *max_bytes].map(BinaryBytes);
+        lines.push(format!("  journal: {entries} requests, {bytes} of {max_bytes}, in {}", path.display()));
+        lines.extend(broken.iter().map(|why| format!("  the journal does not work: {why}")));
+    } else {
+        lines.push("  no journal: close() waits for the server".to_owned());
+    }
+    if let Some(DiskCacheStatus { dir, bytes, max_bytes, hits, misses, broken }) = &status.disk_cache {
+        let [bytes, max_bytes] = [*bytes, *max_bytes].map(BinaryBytes);
+        let reads = hits + misses;
+        lines.push(format!("  disk cache: {bytes} of {max_bytes}, in {}; had {hits} of {reads} pieces", dir.display()));
+        lines.extend(broken.iter().map(|why| format!("  cannot write to the disk cache: {why}")));
+    }
+    lines
+}
+
+fn speed_lines(status: &MountStatus) -> Vec<String> {
+    let Some(speed) = &status.speed else { return Vec::new() };
+    let mut lines = Vec::from(speed.lines(status.bwlimit));
+    let MemoryCacheStatus { hits, misses, max_bytes } = status.memory_cache;
+    let reads = hits + misses;
+    let size = BinaryBytes(max_bytes as u64);
     let percent = (100 * hits).checked_div(reads).map(|percent| format!(" ({percent}%)")).unwrap_or_default();
     lines.push(format!("memory cache: hit in {hits} of {reads} reads{percent}; holds up to {size}"));
     lines
 }
 
-fn connection_line(status: &Value) -> String {
-    let seconds = |key: &str| status["client"][key].as_f64().map(|ms| ms / 1000.0);
-    let (offline, heard) = (seconds("offline_ms"), seconds("last_heard_ms").unwrap_or(0.0));
-    let effect = if status["login_refused"] == true {
+fn connection_line(status: &MountStatus) -> String {
+    let offline = status.client.offline_ms.map(seconds);
+    let heard = seconds(status.client.last_heard_ms);
+    let effect = if status.login_refused {
         "the server refuses this mount's login, so operations fail"
-    } else if status["serving_stale"] == true {
+    } else if status.serving_stale {
         "cached data is readable but may be stale, and other operations wait"
     } else if offline.is_some() {
         "operations wait for the server, even on cached files"
@@ -271,26 +250,24 @@ fn connection_line(status: &Value) -> String {
 }
 
 /// An idle share notices an outage later than the mount, so it must have heard from the server since that began.
-fn is_share_online(status: &Value, share: &Value) -> bool {
-    let heard_ms = share["client"]["last_heard_ms"].as_u64().unwrap_or(0);
-    share["client"]["offline_ms"].is_null()
-        && status["login_refused"] != true
-        && status["client"]["offline_ms"].as_u64().is_none_or(|offline_ms| heard_ms < offline_ms)
+fn is_share_online(status: &MountStatus, share: &ClientStatus) -> bool {
+    share.offline_ms.is_none()
+        && !status.login_refused
+        && status.client.offline_ms.is_none_or(|offline_ms| share.last_heard_ms < offline_ms)
 }
 
-fn conflict_lines(conflicts: &Value) -> Vec<String> {
-    let Conflicts { listed, unlisted } = Conflicts::deserialize(conflicts).unwrap_or_default();
+fn conflict_lines(Conflicts { listed, unlisted }: &Conflicts) -> Vec<String> {
     let count = listed.len() + unlisted;
     if count == 0 {
         return Vec::new();
     }
     let mut lines =
         vec![format!("  conflicts: {count}; these changes were not applied, and `kfs recover` retrieves them")];
-    lines.extend((unlisted > 0).then(|| format!("    {unlisted} are not shown here")));
+    lines.extend((*unlisted > 0).then(|| format!("    {unlisted} are not shown here")));
     lines.extend(
         listed
-            .into_iter()
-            .map(|ListedConflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: time, nanos: 0 }))),
+            .iter()
+            .map(|ListedConflict { time, what }| format!("    {}  {what}", format_utc(Time { secs: *time, nanos: 0 }))),
     );
     lines
 }
@@ -302,8 +279,9 @@ mod tests {
     #[test]
     fn a_share_that_was_silent_during_the_mounts_outage_is_offline() {
         let is_online = |mount_offline_ms: Option<u64>, share_heard_ms: u64| {
-            let share = json!({ "client": { "offline_ms": null, "last_heard_ms": share_heard_ms } });
-            is_share_online(&json!({ "client": { "offline_ms": mount_offline_ms } }), &share)
+            let share = ClientStatus { last_heard_ms: share_heard_ms, ..Default::default() };
+            let status = MountStatus::deserialize(json!({ "client": { "offline_ms": mount_offline_ms } })).unwrap();
+            is_share_online(&status, &share)
         };
         assert!(is_online(None, 9000));
         assert!(!is_online(Some(5000), 9000));

@@ -2,13 +2,14 @@
 
 use proto::message::{Delete, LockOp, Op, Upload};
 use proto::{Ino, Name};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 /// A client at one moment.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ClientStatus {
     pub user: String,
     pub brokers: String,
@@ -36,7 +37,7 @@ pub struct ClientStatus {
     pub counters: Counters,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JournalStatus {
     pub path: PathBuf,
     pub bytes: u64,
@@ -48,7 +49,7 @@ pub struct JournalStatus {
 }
 
 /// The latest fault of the log or the session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastFault {
     pub what: String,
     /// The time since the fault last occurred.
@@ -56,7 +57,8 @@ pub struct LastFault {
 }
 
 /// Counts since the client was made.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Counters {
     /// Callers' requests, without renewals, confirmations and resends.
     pub requests: u64,

@@ -4,7 +4,7 @@ use crate::Fs;
 use kfs_client::{PendingChange, describe, describe_inode};
 use proto::Ino;
 use proto::message::{Op, Upload};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 const MAX_LISTED: usize = 10;
 
 /// A change that the server has not acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unsent {
     /// A description for the user, with paths relative to the mount.
     pub what: String,
