@@ -45,6 +45,8 @@ pub mod random;
 pub mod seal;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+#[doc(hidden)]
+pub mod small_file;
 pub mod task;
 pub mod text;
 #[cfg(feature = "simulation")]

@@ -1,6 +1,7 @@
 //! The times of the last backups, kept in the data directory so that their metric survives a restart.
 
 use proto::metrics::Scrape;
+use proto::small_file::{self, Survives};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -17,9 +18,8 @@ pub(crate) fn unix_now_s() -> u64 {
 
 pub(crate) fn record(data: &Path, kind: Kind, unix_s: u64) {
     let path = kind.file(data);
-    let temporary = path.with_extension("new");
-    let written = fs::write(&temporary, format!("{}\n", unix_s.min(unix_now_s())));
-    if let Err(error) = written.and_then(|()| fs::rename(&temporary, &path)) {
+    let text = format!("{}\n", unix_s.min(unix_now_s()));
+    if let Err(error) = small_file::replace(&path, &path.with_extension("new"), text, Survives::Nothing) {
         tracing::warn!("cannot write {path:?}: {error}; the metrics will overstate the age of the last backup");
     }
 }

@@ -30,6 +30,7 @@ use crate::s3::{self, Bucket, Location, S3Error};
 use crate::text::unhex;
 use proto::keys::{ClusterKey, KeyFileError, KeyPair, PublicKey};
 use proto::log::Layout;
+use proto::small_file::{self, Survives};
 use proto::{Epoch, ServerId};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -355,12 +356,9 @@ impl DataDir {
     /// Records that a new epoch is starting. Until [`DataDir::end_epoch`], the directory can only be used to start an
     /// epoch.
     pub(crate) fn begin_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
-        let (new, marker) = (self.path.join("epoch.begun.new"), self.path.join("epoch.begun"));
-        let written = File::create(&new).and_then(|mut file| {
-            writeln!(file, "{}", epoch.0)?;
-            file.sync_all()
-        });
-        written.and_then(|()| std::fs::rename(&new, &marker)).map_err(|e| io("write", &marker, &e))?;
+        let marker = self.path.join("epoch.begun");
+        small_file::replace(&marker, &marker.with_added_extension("new"), format!("{}\n", epoch.0), Survives::OldOrNew)
+            .map_err(|e| io("write", &marker, &e))?;
         self.make_durable()
     }
 
@@ -397,13 +395,12 @@ impl DataDir {
         if self.is_restored() {
             self.remove_marker(RESTORED)?;
         }
-        let (new, file) = (self.path.join("epoch.new"), self.path.join("epoch"));
+        let file = self.path.join("epoch");
         // A full disk may have no space for another file.
         if epoch_in(&file).is_ok_and(|noted| noted == Some(epoch)) {
             return Ok(());
         }
-        std::fs::write(&new, format!("{}\n", epoch.0))
-            .and_then(|()| std::fs::rename(&new, &file))
+        small_file::replace(&file, &file.with_extension("new"), format!("{}\n", epoch.0), Survives::Nothing)
             .map_err(|e| DataError::Io { tried: "write", path: file, reason: e.to_string() })
     }
 

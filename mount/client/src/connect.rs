@@ -5,7 +5,7 @@
 
 mod saved;
 
-pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir, replace_private};
+pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
 
 use crate::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;

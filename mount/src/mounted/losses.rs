@@ -16,6 +16,7 @@ use kfs_sys::text::{quoted, shown};
 use proto::Ino;
 use proto::message::{Mark, Outcome, View};
 use proto::mutex::lock;
+use proto::small_file::{self, Survives};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -129,7 +130,7 @@ impl LossFinder {
     fn write_note(&self, note: &str, lines: &str) {
         let write = |path: PathBuf| {
             let unfinished = path.with_extension(std::process::id().to_string());
-            fs::write(&unfinished, lines).and_then(|()| fs::rename(unfinished, path))
+            small_file::replace(&path, &unfinished, lines, Survives::Nothing)
         };
         // The log has them in any case.
         let _ = note_file(&self.mountpoint, note).and_then(write);

@@ -6,6 +6,7 @@ use super::progress::Progress;
 use crate::packs::{INDEX_FILE, pack_number};
 use anyhow::{Context, Result, bail, ensure};
 use chrono::{DateTime, SecondsFormat, Utc};
+use proto::small_file::{self, Survives};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -73,15 +74,9 @@ impl Manifest {
             };
         }
         manifest.checksum = manifest.compute_checksum()?;
-        let (path, temporary) = (dir.join(FILE), dir.join("manifest.new"));
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(&manifest)?)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().with_context(|| format!("cannot write {path:?}"))?;
+        let path = dir.join(FILE);
+        small_file::replace(&path, &dir.join("manifest.new"), serde_json::to_vec_pretty(&manifest)?, Survives::New)
+            .with_context(|| format!("cannot write {path:?}"))?;
         Ok(manifest)
     }
 

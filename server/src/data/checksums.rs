@@ -4,6 +4,7 @@
 //! cover values instead of text, and leave out the bucket's address, so the files can still be edited.
 
 use super::{DataError, Identity, ServerFile, damaged_identity, io};
+use proto::small_file::{self, Survives};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -56,13 +57,11 @@ fn rewrite(dir: &Path, change: impl FnOnce(&str) -> String) -> Result<(), DataEr
     let (path, new) = (dir.join("server.toml"), dir.join("server.toml.new"));
     let replace = || -> std::io::Result<()> {
         let (text, old) = (fs::read_to_string(&path)?, fs::metadata(&path)?);
-        let mut file = File::create(&new)?;
-        file.set_permissions(old.permissions())?;
-        fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        file.write_all(change(&text).as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        File::open(dir)?.sync_all()
+        small_file::commit(File::create(&new)?, &new, &path, Survives::New, |file| {
+            file.set_permissions(old.permissions())?;
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            file.write_all(change(&text).as_bytes())
+        })
     };
     replace().map_err(|error| io("add checksums to", &path, &error))
 }

@@ -1,10 +1,10 @@
 //! Replaces a data directory's cluster key, and marks a replacement that is under way.
 
-use super::{DataDir, DataError, Identity, ServerFile, checksums, damaged, io, read_recovery, write_new};
+use super::{DataDir, DataError, Identity, ServerFile, checksums, damaged, io, lock, read_recovery};
 use anyhow::ensure;
 use proto::Epoch;
 use proto::keys::ClusterKey;
-use proto::mutex::lock;
+use proto::small_file::{self, Survives};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -75,10 +75,9 @@ pub(crate) fn is_marked(dir: &Path) -> bool {
 
 /// Records that the key is about to end with `epoch`.
 pub(crate) fn mark(data: &DataDir, epoch: Epoch) -> Result<(), DataError> {
-    let (new, marker) = (data.path.join("rekey.new"), data.path.join(MARKER));
-    let _ = fs::remove_file(&new);
-    write_new(&new, &format!("{} {}\n", epoch.0, data.identity.cluster_key.generation()))?;
-    fs::rename(&new, &marker).map_err(|e| io("write", &marker, &e))?;
+    let marker = data.path.join(MARKER);
+    let text = format!("{} {}\n", epoch.0, data.identity.cluster_key.generation());
+    small_file::replace_private(&marker, text, Survives::OldOrNew).map_err(|e| io("write", &marker, &e))?;
     data.make_durable()
 }
 

@@ -5,9 +5,10 @@
 
 use anyhow::{Context, Result, ensure};
 use proto::message::{ShareInfo, UserKey, UserName};
+use proto::small_file::{self, Survives};
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{self, DirBuilder};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -83,14 +84,12 @@ impl KnownKeys {
         static WRITES: AtomicU64 = AtomicU64::new(0);
         let path = self.dir.join(subject.file_name());
         let partial = self.dir.join(format!(".{}-{}", std::process::id(), WRITES.fetch_add(1, Ordering::Relaxed)));
-        let write = || -> io::Result<()> {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-            let mut file = File::create(&partial)?;
-            writeln!(file, "{fingerprint}")?;
-            file.sync_all()?;
-            fs::rename(&partial, &path)
-        };
-        write().inspect_err(|_| drop(fs::remove_file(&partial))).with_context(|| format!("cannot write {path:?}"))
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.dir)
+            .and_then(|()| small_file::replace(&path, &partial, format!("{fingerprint}\n"), Survives::OldOrNew))
+            .with_context(|| format!("cannot write {path:?}"))
     }
 
     /// The file that holds the pin, or would hold it.

@@ -9,14 +9,13 @@
 mod damage;
 mod invited;
 
-pub use invited::replace_private;
-
 use super::{Access, Login};
 use crate::{ConnectError, try_login};
 use anyhow::Context;
 use kfs_sys::text::shown;
 use proto::config::{Config, Options};
 use proto::log::kafka::KafkaSettings;
+use proto::small_file::{self, Survives};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal, Write};
@@ -260,12 +259,17 @@ impl SavedLogin {
     fn save_as_of(&self, time: SystemTime) -> anyhow::Result<()> {
         let write = || -> io::Result<()> {
             let temporary = self.dir.join(format!("login.{}.new", std::process::id()));
-            let mut file = File::create(&temporary)?;
             let checksum = self.checksum.clone().or_else(|| Some(damage::checksum(self)));
-            writeln!(file, "{}", serde_json::to_string_pretty(&SavedLogin { checksum, ..self.clone() })?)?;
-            file.set_modified(time)?;
-            file.sync_all()?;
-            fs::rename(temporary, self.dir.join(DESCRIPTION))
+            small_file::commit(
+                File::create(&temporary)?,
+                &temporary,
+                &self.dir.join(DESCRIPTION),
+                Survives::OldOrNew,
+                |file| {
+                    writeln!(file, "{}", serde_json::to_string_pretty(&SavedLogin { checksum, ..self.clone() })?)?;
+                    file.set_modified(time)
+                },
+            )
         };
         write().with_context(|| format!("cannot save the login in {}", self.dir.display()))
     }

@@ -6,9 +6,10 @@ use crate::remote::{Remote, names};
 use anyhow::{Context, Result, bail};
 use kfs_sys::text::shown;
 use proto::message::FeedCursor;
+use proto::small_file::{self, Survives};
 use std::ffi::OsStr;
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
@@ -51,14 +52,7 @@ impl SavedCursor {
     }
 
     pub fn write(&self, cursor: FeedCursor) -> Result<()> {
-        let partial = self.file.with_extension("new");
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&partial)?;
-            writeln!(file, "{cursor}")?;
-            file.sync_all()?;
-            fs::rename(&partial, &self.file)?;
-            File::open(self.file.with_file_name("."))?.sync_all()
-        };
-        write().with_context(|| format!("cannot save the cursor in {}", shown(&self.file)))
+        small_file::replace(&self.file, &self.file.with_extension("new"), format!("{cursor}\n"), Survives::New)
+            .with_context(|| format!("cannot save the cursor in {}", shown(&self.file)))
     }
 }

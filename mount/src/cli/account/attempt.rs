@@ -3,9 +3,10 @@
 //! The record has only flags and paths, and no secret.
 
 use super::without_credential;
-use kfs_client::connect::{SavedLogin, load_config, logins_dir, replace_private};
+use kfs_client::connect::{SavedLogin, load_config, logins_dir};
 use proto::config::invitation::Invitation;
 use proto::config::{Config, Options};
+use proto::small_file::{Survives, replace_private};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -68,7 +69,7 @@ impl Attempt {
     pub fn record(&self) {
         if let Some((dir, text)) = logins_dir().zip(serde_json::to_vec(self).ok()) {
             let _ = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-            let _ = replace_private(&dir.join(FILE), &text);
+            let _ = replace_private(&dir.join(FILE), text, Survives::OldOrNew);
         }
     }
 

@@ -4,11 +4,12 @@
 
 use super::call;
 use anyhow::{Context, Result, ensure};
-use kfs_client::connect::{SavedLogin, replace_private};
+use kfs_client::connect::SavedLogin;
 use kfs_sys::text::{quoted, shown};
 use kfs_sys::{mountinfo, utab};
 use proto::config::{Options, kafka_table};
 use proto::outln;
+use proto::small_file::{Survives, replace_private};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -64,7 +65,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let text = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
     fs::create_dir_all("/etc/kfs")?;
     for (file, content) in [(&credential, fs::read(saved.credential())?), (&settings, text.into_bytes())] {
-        replace_private(file.as_ref(), &content).with_context(|| format!("cannot write {file}"))?;
+        replace_private(file.as_ref(), content, Survives::OldOrNew).with_context(|| format!("cannot write {file}"))?;
     }
     if existing.is_some() {
         return Ok(outln!("updated {credential} and {settings}; {FSTAB} already mounts {}", shown(&dir))?);

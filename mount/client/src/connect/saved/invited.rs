@@ -6,9 +6,8 @@
 use super::{SavedLogin, damage, logins_dir, names_config};
 use anyhow::Context;
 use proto::config::{Config, Options};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use proto::small_file::{Survives, replace_private};
+use std::fs;
 use std::path::Path;
 
 const SETTINGS: &str = "kafka.toml";
@@ -31,8 +30,10 @@ impl SavedLogin {
         let file = self.dir.join(SETTINGS);
         let is_saved = |file: &Path| file.ends_with(SETTINGS) && logins_dir().is_some_and(|dir| file.starts_with(dir));
         let written = match (invited, config.files.last().filter(|file| is_saved(file))) {
-            (Some(text), _) => replace_private(&file, text.as_bytes()),
-            (None, Some(source)) => fs::read(source).and_then(|content| replace_private(&file, &content)),
+            (Some(text), _) => replace_private(&file, text, Survives::OldOrNew),
+            (None, Some(source)) => {
+                fs::read(source).and_then(|content| replace_private(&file, content, Survives::OldOrNew))
+            }
             (None, None) if file.exists() => fs::remove_file(&file),
             (None, None) => Ok(()),
         };
@@ -60,12 +61,4 @@ impl SavedLogin {
         logins.retain(|(_, login)| (is_used(login) || is_near(login)) && login.is_at_address(config));
         Some(logins.into_iter().max_by_key(|(saved, login)| (is_used(login), login.is_for_user(config), *saved))?.1)
     }
-}
-
-/// Replaces a file at once by one that only its owner can read.
-pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{:x}.new", u64::from_le_bytes(proto::random::random())));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let written = file.write_all(content).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, path));
-    written.inspect_err(|_| drop(fs::remove_file(&temporary)))
 }

@@ -4,11 +4,11 @@
 //! only after the login, so a login that exposes its secret to an unverified broker never uses the file.
 
 use super::{KafkaSettings, properties};
+use crate::small_file::{self, Survives};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -48,19 +48,9 @@ pub(super) fn write(path: &Path, saved: &impl Serialize) {
     if !path.parent().is_some_and(|dir| dir.metadata().is_ok_and(|dir| is_own(&dir))) {
         return;
     }
-    let temporary = path.with_extension(format!("{:x}.new", u64::from_le_bytes(crate::random::random())));
-    let write = || -> io::Result<()> {
-        File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&temporary)?
-            .write_all(&serde_json::to_vec(saved)?)?;
-        fs::rename(&temporary, path)
-    };
+    let write = || small_file::replace_private(path, serde_json::to_vec(saved)?, Survives::Nothing);
     if let Err(error) = write() {
         tracing::debug!("cannot save {}: {error}", path.display());
-        let _ = fs::remove_file(&temporary);
     }
 }
 
@@ -99,7 +89,7 @@ fn saved_brokers_apply_only_intact_and_with_the_same_settings() {
         changed.properties.insert(key.into(), value.into());
         assert!(load(&changed).is_none(), "{key}");
     }
-    File::open(&file).unwrap().set_modified(std::time::SystemTime::now() - MAX_AGE).unwrap();
+    fs::File::open(&file).unwrap().set_modified(std::time::SystemTime::now() - MAX_AGE).unwrap();
     assert!(load(&settings).is_none());
     fs::write(&file, fs::read_to_string(&file).unwrap().replace("b:2", "c:2")).unwrap();
     assert!(load(&settings).is_none());
