@@ -25,7 +25,7 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
         Some(at) => at.resolve(session).await?,
         None => session.mark_now().await?,
     };
-    if matches!(session, Session::Relayed(relay) if relay.machine_version() < 3)
+    if !session.can_send(3)
         && !tree.root.namespace().is_share()
         && session.shares().await?.iter().any(|share| share.role == Some(Role::Writer))
     {

@@ -153,10 +153,8 @@ fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Pl
 }
 
 pub async fn lookup(session: &Session, dir: Ino, name: &Name) -> Result<Option<Attr>, SessionError> {
-    match session.request(Op::View(View::Lookup { dir, name: name.clone() }), None).await {
-        Ok((Outcome::Entry(attr), _)) => Ok(Some(attr)),
-        Ok(_) => Err(SessionError::wrong_reply()),
+    match session.entry(Op::View(View::Lookup { dir, name: name.clone() }), None).await {
         Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
-        Err(error) => Err(error),
+        found => found.map(Some),
     }
 }

@@ -18,8 +18,8 @@ use kfs_client::{CallError, Client, ExtensionError, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, Refusal, Relative, Response, Snapshot,
-    StoredExtent, When,
+    Attr, Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, PathLookup, Refusal, Relative,
+    Response, Snapshot, StoredExtent, When,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -106,12 +106,26 @@ impl Session {
         Ok(root)
     }
 
-    /// Returns the outcome and the reply's payload.
+    /// False if a mount relays the calls, and cannot decode those of this machine version.
+    pub(crate) fn can_send(&self, machine_version: u32) -> bool {
+        !matches!(self, Session::Relayed(relay) if relay.machine_version() < machine_version)
+    }
+
+    /// Returns the outcome and the reply's payload. An [optional](optional_since) request fails with `NotUnderstood` if
+    /// the servers or the relaying mount are older.
     pub async fn request(&self, op: Op, extension: Option<Extension>) -> Result<(Outcome, Bytes), SessionError> {
+        if extension.as_ref().and_then(optional_since).is_some_and(|version| !self.can_send(version)) {
+            return Err(SessionError::Refused(Refusal::NotUnderstood));
+        }
         match self.call(Call::Request(op, extension)).await? {
             Output::Reply(outcome, payload) => Ok((*outcome, payload)),
             _ => Err(SessionError::wrong_reply()),
         }
+    }
+
+    /// Sends a request whose reply is an inode's attributes.
+    pub async fn entry(&self, op: Op, extension: Option<Extension>) -> Result<Attr, SessionError> {
+        entry(self.request(op, extension).await?.0)
     }
 
     /// The client, if it is in this process.
@@ -139,12 +153,7 @@ impl Session {
         self.request(Extension::CARRIER, Some(Extension::Barrier)).await.map(drop)
     }
 
-    /// Sends a history request. A request of machine version 3 fails with `NotUnderstood` if the servers or the
-    /// relaying mount are older.
     pub async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, SessionError> {
-        if matches!(self, Session::Relayed(relay) if relay.machine_version() < request.machine_version()) {
-            return Err(SessionError::Refused(Refusal::NotUnderstood));
-        }
         let (_, payload) = self.request(Extension::CARRIER, Some(Extension::History(request))).await?;
         match Response::decode(&payload) {
             Some(Response::History(response)) => Ok(response),
@@ -153,23 +162,17 @@ impl Session {
     }
 
     /// Sends a create with [`Extension::Continue`], or without it if the servers or the relaying mount are older.
-    pub(crate) async fn continue_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Outcome, SessionError> {
-        if !matches!(self, Session::Relayed(relay) if relay.machine_version() < Relative::MACHINE_VERSION) {
-            match self.request(create.clone(), Some(Extension::Continue { mark, ino })).await {
-                // After `Stale`, separate requests tell an expired mark from a deleted directory.
-                Err(SessionError::Refused(Refusal::NotUnderstood | Refusal::Stale)) => {}
-                reply => return Ok(reply?.0),
-            }
+    pub(crate) async fn continue_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
+        match self.entry(create.clone(), Some(Extension::Continue { mark, ino })).await {
+            // After `Stale`, separate requests tell an expired mark from a deleted directory.
+            Err(SessionError::Refused(Refusal::NotUnderstood | Refusal::Stale)) => self.entry(create, None).await,
+            reply => reply,
         }
-        Ok(self.request(create, None).await?.0)
     }
 
     /// Sends a create with [`Extension::Restore`]. Fails with `NotUnderstood` if the servers or the relaying mount are older.
-    pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Outcome, SessionError> {
-        if matches!(self, Session::Relayed(relay) if relay.machine_version() < Extension::RESTORE_VERSION) {
-            return Err(SessionError::Refused(Refusal::NotUnderstood));
-        }
-        Ok(self.request(create, Some(Extension::Restore { mark, ino })).await?.0)
+    pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
+        self.entry(create, Some(Extension::Restore { mark, ino })).await
     }
 
     /// For each of these inodes that a save or restore has replaced, the inode that its file has now. Empty below
@@ -247,11 +250,7 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
         Call::Request(op, extension) => {
             let reply = match extension {
                 Some(extension) => {
-                    let has_fallback = match &extension {
-                        Extension::History(request) => request.machine_version() > 2,
-                        Extension::Restore { .. } | Extension::Continue { .. } | Extension::Path(_) => true,
-                        _ => false,
-                    };
+                    let has_fallback = optional_since(&extension).is_some();
                     let wait_limit = client.patience().bounded(client.timeout());
                     let reply = match is_per_entry(&op, Some(&extension)) {
                         true => client
@@ -280,6 +279,21 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
                 client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?;
             Ok(Output::Plain(plain.into()))
         }
+    }
+}
+
+pub(crate) fn entry(outcome: Outcome) -> Result<Attr, SessionError> {
+    if let Outcome::Entry(attr) = outcome { Ok(attr) } else { Err(SessionError::wrong_reply()) }
+}
+
+/// The machine version that a request needs, if its callers can do without it.
+fn optional_since(extension: &Extension) -> Option<u32> {
+    match extension {
+        Extension::History(request) => Some(request.machine_version()).filter(|version| *version > 2),
+        Extension::Restore { .. } => Some(Extension::RESTORE_VERSION),
+        Extension::Continue { .. } => Some(Relative::MACHINE_VERSION),
+        Extension::Path(_) => Some(PathLookup::MACHINE_VERSION),
+        _ => None,
     }
 }
 

@@ -110,10 +110,7 @@ impl Tree {
     }
 
     pub async fn entry(&self, path: &OsStr, op: Op) -> Result<Attr, RemoteError> {
-        match self.call(path, op).await? {
-            Outcome::Entry(attr) => Ok(attr),
-            _ => Err(wrong(path)),
-        }
+        super::session::entry(self.call(path, op).await?).map_err(|_| wrong(path))
     }
 
     /// Returns the attributes of the inode at `path`.

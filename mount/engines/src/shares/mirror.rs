@@ -6,14 +6,14 @@
 use super::inventory::{Inventory, Node};
 use super::space;
 use crate::remote::place::source_tag;
-use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, SmallFile};
+use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
 use crate::remote::{Tree, pipeline};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
-use proto::message::{Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Outcome, Relocate, Upload};
+use proto::message::{Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Relocate, Upload};
 use proto::{Ino, Time};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -155,10 +155,7 @@ impl<'a> Mirror<'a> {
     }
 
     async fn change(&self, upload: Upload) -> Result<Attr> {
-        match self.to.session.request(Op::Upload(upload), Some(Extension::Relocate(Relocate::Copy(self.pass)))).await? {
-            (Outcome::Entry(attr), _) => Ok(attr),
-            _ => Err(SessionError::wrong_reply().into()),
-        }
+        Ok(self.to.session.entry(Op::Upload(upload), Some(Extension::Relocate(Relocate::Copy(self.pass)))).await?)
     }
 }
 

@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 use kfs_sys::text::shown;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Refusal, RenameHow, Upload, View,
+    Attr, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Refusal, RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
 use std::cell::Cell;
@@ -160,8 +160,7 @@ impl Restorer<'_> {
         }
         let create = Op::Upload(Upload::Create { dir, name, new: new_inode(old, None) });
         match self.live.session.restore_file(create, entry.mark, old.ino).await {
-            Ok(Outcome::Entry(copy)) => return Ok(Some(copy)),
-            Ok(_) => return Err(wrong(&entry.path)),
+            Ok(copy) => return Ok(Some(copy)),
             Err(SessionError::Refused(Refusal::NotUnderstood)) => self.has_old_server.set(true),
             // Fall back to separate requests, which also tell an expired mark from a deleted directory.
             Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
@@ -220,10 +219,7 @@ impl Restorer<'_> {
             return self.change(entry, create).await;
         }
         let created = self.live.session.continue_file(Op::Upload(create), entry.mark, ino).await;
-        match created.map_err(RemoteError::call(&entry.path))? {
-            Outcome::Entry(attr) => Ok(attr),
-            _ => Err(wrong(&entry.path)),
-        }
+        created.map_err(RemoteError::call(&entry.path))
     }
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times. `is_outdated` says that writes have

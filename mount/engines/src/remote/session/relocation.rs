@@ -47,7 +47,7 @@ impl Session {
     /// Sends a query that checks whether a folder can move into a share. `None` if the servers or the relaying mount
     /// are below machine version 4.
     pub async fn preflight(&self, call: Preflight) -> Result<Option<PreflightResponse>, SessionError> {
-        if self.is_older_mount() {
+        if !self.can_send(Preflight::MACHINE_VERSION) {
             return Ok(None);
         }
         match self.call(Call::Relocation(RelocationCall::Preflight(call))).await? {
@@ -77,15 +77,11 @@ impl Session {
 
     /// Removes names in any order.
     pub async fn remove_all(&self, guard: Option<Relocate>, names: Vec<Delete>) -> Result<(), SessionError> {
-        if self.is_older_mount() {
+        if !self.can_send(Preflight::MACHINE_VERSION) {
             let remove = |name| self.request(Op::Delete(name), guard.clone().map(Extension::Relocate));
             return try_join_all(names.into_iter().map(remove)).await.map(drop);
         }
         self.call(Call::Relocation(RelocationCall::Remove(guard, names))).await.map(drop)
-    }
-
-    fn is_older_mount(&self) -> bool {
-        matches!(self, Session::Relayed(relay) if relay.machine_version() < Preflight::MACHINE_VERSION)
     }
 }
 

@@ -125,7 +125,7 @@ impl Session {
             ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
             _ => 0,
         };
-        if matches!(self, Session::Relayed(relay) if relay.machine_version() < since) {
+        if !self.can_send(since) {
             return Err(SessionError::failed("the mount runs an older kfs; mount again, or pass --brokers and --user"));
         }
         let Output::Share(output) = self.call(Call::Share(call)).await? else {

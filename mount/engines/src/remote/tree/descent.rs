@@ -1,7 +1,7 @@
 //! Resolves a path within one namespace: with one request, or name by name if the servers or the relay are older.
 
 use super::{ExtentPage, PAGE_EXTENTS, Tree};
-use crate::remote::session::{Session, SessionError};
+use crate::remote::session::SessionError;
 use bytes::Bytes;
 use proto::chunk::SealedValue;
 use proto::message::{Attr, Extension, FileKind, MarkId, Op, Outcome, PathLookup, Refusal, View};
@@ -93,8 +93,6 @@ impl Tree {
     }
 
     fn has_path_lookups(&self) -> bool {
-        !matches!(&self.session, Session::Relayed(relay) if relay.machine_version() < PathLookup::MACHINE_VERSION)
-            && self.mark.is_none_or(|mark| mark.id != MarkId::LEGACY)
-            && !self.has_old_servers.load(Ordering::Relaxed)
+        self.mark.is_none_or(|mark| mark.id != MarkId::LEGACY) && !self.has_old_servers.load(Ordering::Relaxed)
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Overwrite;
 use crate::remote::session::SessionError;
+pub(super) use crate::remote::session::entry;
 use bytes::Bytes;
 use kfs_client::Client;
 use proto::chunk::ValuePurpose;
@@ -96,8 +97,4 @@ impl Requests {
 pub(super) fn new_inode(kind: FileKind, mode: u32) -> NewInode {
     let (uid, gid) = (Owner::Namespace, Owner::Namespace);
     NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false }
-}
-
-pub(super) fn entry(outcome: Outcome) -> Result<Attr, SessionError> {
-    if let Outcome::Entry(attr) = outcome { Ok(attr) } else { Err(SessionError::wrong_reply()) }
 }
