@@ -31,6 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Attempts at a change that conflicts with another administrator's.
+const CONFLICT_TRIES: usize = 5;
 /// A query without a reply is resent after this time.
 const QUERY_RETRY_DELAY: Duration = Duration::from_secs(2);
 

@@ -1,6 +1,6 @@
 //! Lists and revokes a user's devices.
 
-use super::{Admin, AdminError, QUERY_RETRY_DELAY};
+use super::{Admin, AdminError, CONFLICT_TRIES, QUERY_RETRY_DELAY};
 use anyhow::{bail, ensure};
 use kfs_machine::{AccountRecord, AccountResult, Feature};
 use proto::Position;
@@ -27,8 +27,7 @@ impl Admin {
 
     /// Revokes a device and waits until its sessions have ended. Returns whether the device existed.
     pub(crate) async fn revoke_device(&mut self, user: &UserName, name: &str) -> anyhow::Result<bool> {
-        const TRIES: usize = 5;
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let (devices, seen) = self.devices(user).await?;
             let change = CredentialChange::Revoke { device: name.to_owned() };
             match self.account(user, AccountRequest::ChangeCredential { seen, change }).await? {

@@ -3,15 +3,12 @@
 //! Partition 0 decides a quota. It takes effect once it is delivered to the namespace's partition, which alone knows
 //! the usage.
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CONFLICT_TRIES};
 use proto::message::{self, AdminOutcome, Quota, Refusal, ServerRecord, Usage, UserInfo, UserName};
 use proto::{NamespaceId, ServerId};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Attempts at a change that conflicts with another administrator's.
-const TRIES: usize = 5;
 
 /// The interval between checks whether a new quota has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,7 +33,7 @@ impl Admin {
     ) -> Result<(Quota, Usage), AdminError> {
         let tried = format!("change the quota of {name}");
         let refused = |reason| AdminError::Refused { tried: tried.clone(), reason };
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let outcome = self.query(&tried, message::Admin::User { user: name.clone() }).await?;
             let AdminOutcome::User { info, seen, .. } = outcome else {
                 return Err(AdminError::WrongAnswer { tried });

@@ -1,14 +1,12 @@
 //! Lists, transfers and deletes the shares of all users.
 
 use super::fingerprints::{Fingerprints, Holder, is_confirmed};
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CONFLICT_TRIES};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
 use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserKey, UserName};
-
-const TRIES: usize = 5;
 
 impl Admin {
     /// Lists all shares, sorted by path.
@@ -96,7 +94,7 @@ impl Admin {
         check: impl Fn(&Fingerprints, &TransferKeys, &ShareSecret) -> Result<Option<UserKey>>,
     ) -> Result<Option<String>> {
         self.expect_recovery(recovery)?;
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let keys = self.transfer_keys(share, to).await?;
             if keys.share.transferred_to.is_none() && keys.to.home == keys.creator_home {
                 return Ok(None);

@@ -1,20 +1,19 @@
 //! Disables and enables users, and lists the shares that a user is a member of.
 
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CONFLICT_TRIES};
 use anyhow::{Result, bail};
 use kfs_machine::{AccountRecord, Feature, Memberships, StatusRequest, StatusResponse, StatusResult};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, UserInfo, UserName};
 use std::collections::BTreeSet;
 
-const TRIES: usize = 5;
 const USERS_PER_REQUEST: usize = 1000;
 
 impl Admin {
     /// Disables or enables a user. Returns once the change is on disk and a disabled user's sessions have ended.
     pub(crate) async fn set_disabled(&mut self, user: &UserName, is_disabled: bool) -> Result<()> {
         self.require_version(Feature::UserStatus).await?;
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let (_, seen) = self.devices(user).await?;
             match self.user_status(StatusRequest::Set { user: user.clone(), seen, is_disabled }).await? {
                 Err(AccountRefusal::Conflict) => {}

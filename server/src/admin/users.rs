@@ -5,7 +5,7 @@
 
 use super::account_list::{self, Row};
 use super::fingerprints::{Holder, Kind};
-use super::{Admin, AdminError};
+use super::{Admin, AdminError, CONFLICT_TRIES};
 use proto::keys::{ClusterKey, KeyPair, NamespaceKey, PublicKey};
 use proto::login::{CredentialId, DeviceCredential, register};
 use proto::message::{
@@ -14,9 +14,6 @@ use proto::message::{
 use proto::{NamespaceId, Position};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
-
-/// Attempts at a change that conflicts with another administrator's.
-const TRIES: usize = 5;
 
 /// Users staged in one record of an import: about 1 KB each.
 const USERS_PER_RECORD: usize = 400;
@@ -46,7 +43,7 @@ impl Admin {
         };
         // Password hashing takes 0.1 s per user by design, so it happens once, before the namespace numbers are known.
         let registered = register_all(&self.cluster, specs)?;
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let next_namespace = self.unused_namespaces(&tried, specs.len()).await?;
             let mut users = Vec::with_capacity(specs.len());
             for (number, registered) in (next_namespace.0..).zip(&registered) {
@@ -91,7 +88,7 @@ impl Admin {
         let tried = format!("change the password of {name}");
         let keys =
             |reason: &dyn std::fmt::Display| AdminError::Keys { tried: tried.clone(), reason: reason.to_string() };
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let (home, namespace, seen) = self.home_key(&tried, name, recovery).await?;
             let pair = new_pair(&home);
             let credential = register_one(&self.cluster, name, CredentialId::Password, password, &pair)?;
@@ -146,7 +143,7 @@ impl Admin {
     ) -> Result<(), AdminError> {
         let tried = format!("add a device credential for {name}");
         let credential = register_one(&self.cluster, name, device.id(), device.secret.as_password(), pair)?;
-        for _ in 0..TRIES {
+        for _ in 0..CONFLICT_TRIES {
             let outcome = self.query(&tried, message::Admin::User { user: name.clone() }).await?;
             let AdminOutcome::User { seen, .. } = outcome else { return Err(AdminError::WrongAnswer { tried }) };
             let add = message::Admin::DeviceAdd { user: name.clone(), seen, credential: credential.clone() };
