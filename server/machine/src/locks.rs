@@ -388,6 +388,8 @@ impl Locks {
         let mut waits: BTreeMap<LockOwner, Vec<(Ino, Held)>> = BTreeMap::new();
         for ino in files {
             let waiting = self.state.files.get(&ino).into_iter().flat_map(|file| file.waiting());
+            #[cfg(test)]
+            let waiting = waiting.inspect(|_| crate::tests::lock::count_examined(1));
             for Waiter { wants, .. } in waiting.filter(|waiter| waiter.wants.session == id) {
                 waits.entry(wants.lock.owner).or_default().push((ino, *wants));
             }
@@ -399,6 +401,8 @@ impl Locks {
     fn blocking_owners(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
         let Some(file) = self.state.files.get(&ino) else { return Vec::new() };
         *steps += file.held().len() + 1;
+        #[cfg(test)]
+        crate::tests::lock::count_examined(file.held().len());
         let blockers = file.blockers(wants).map(|held| (held.session, held.lock.owner));
         blockers.filter(|(_, owner)| may_deadlock(owner)).collect()
     }

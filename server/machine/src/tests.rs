@@ -14,7 +14,7 @@ mod history;
 mod hostile;
 mod initial_content;
 mod lease;
-mod lock;
+pub(crate) mod lock;
 mod marks;
 mod model;
 mod orphans;

@@ -425,6 +425,15 @@ fn activity_counts_sessions_locks_and_waiters() {
     assert_eq!(world.machine.activity(), Activity { sessions: 1, locks: 1, waiting: 0, reserved_bytes: 0 });
 }
 
+thread_local! {
+    /// The locks and waiters that searches for deadlocks have looked at.
+    static EXAMINED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+pub(crate) fn count_examined(locks: usize) {
+    EXAMINED.set(EXAMINED.get() + locks);
+}
+
 #[test]
 fn deadlock_detection_scales_to_many_owners() {
     let (mut world, mut a, mut b, ino) = two_sessions();
@@ -438,9 +447,11 @@ fn deadlock_detection_scales_to_many_owners() {
     for id in 0..2000 {
         assert_eq!(world.lock_call(&mut a, lock(ino, process(id), WHOLE, Shared, false)), Ok(()));
     }
-    // Searching separately for each blocking owner would take most of a second per request.
     for id in 0..300 {
+        EXAMINED.set(0);
         let wanted = world.call(&mut b, lock(ino, process(id), WHOLE, Exclusive, true));
         assert_eq!(wanted, if id < 256 { Ok(Outcome::Waiting) } else { Err(Refusal::NoLocks) });
+        // Each of the 2,000 locks and 1,000 waiters once. A search per blocking owner would see two million.
+        assert!(EXAMINED.get() <= 3000, "{}", EXAMINED.get());
     }
 }
