@@ -1,5 +1,8 @@
 //! `kfs login`, `logout`, `passwd` and `devices`, and the administrator's side of them.
 
+mod joining;
+mod login;
+
 use crate::{executable, in_own_process, shared};
 use harness::cluster::{COMMAND_BOUND, Invocation};
 use harness::{Cluster, Mount, Scratch, command, run};

@@ -1,7 +1,14 @@
 //! An administrator's ordinary tasks: finding who uses what, restarts, compaction and unsuitable backup disks.
 
-use crate::disk_full::small_disk;
+mod epoch;
+mod health;
+mod log;
+pub mod metrics;
+mod servers;
+mod takeover;
+
 use crate::executable;
+use crate::storage::disk_full::small_disk;
 use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::tree::Random;

@@ -1,5 +1,12 @@
 //! Commands inside mounts and synced folders: dot paths, the fstab account, `kfs flush` and usage errors.
 
+mod cli;
+mod dev;
+pub mod doctor;
+mod file_commands;
+mod messages;
+mod shell;
+
 use crate::{executable, mounted, shared};
 use harness::{Cluster, Scratch};
 use std::path::Path;

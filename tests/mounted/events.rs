@@ -1,7 +1,9 @@
 //! The mount option `notify` and `kfs watch --closed`.
 
+mod pipeline;
+
 use crate::shared;
-use crate::shares::{User, mount_with};
+use crate::sharing::shares::{User, mount_with};
 use harness::cluster::READY_BOUND;
 use harness::{Cluster, Mount, Process, Scratch, run, sh};
 use std::fs;
@@ -396,7 +398,7 @@ fn after_a_power_loss_no_unreported_file_counts_as_finished() {
     sh(user.state.path(), reboot, &[]).unwrap();
     drop(half);
 
-    let next = crate::shares::mount("evpower", &user.state, "");
+    let next = crate::sharing::shares::mount("evpower", &user.state, "");
     fs::write(next.join("last"), "1").unwrap();
     let lines = watcher.until("/last").join("\n");
     assert!(lines.contains("rescan") && !lines.contains("/half"), "{lines}");
@@ -413,7 +415,7 @@ fn a_killed_mounts_open_file_is_not_finished_by_the_replay() {
     user.mount.kill().unwrap();
     drop(half);
 
-    let next = crate::shares::mount("evkilled", &user.state, "");
+    let next = crate::sharing::shares::mount("evkilled", &user.state, "");
     fs::write(next.join("last"), "1").unwrap();
     let lines = watcher.until("/last").join("\n");
     assert!(lines.contains("/whole") && lines.contains("rescan") && !lines.contains("/half"), "{lines}");
@@ -432,7 +434,7 @@ fn a_stopped_mounts_open_file_is_not_finished() {
     user.mount.signal(libc::SIGTERM);
     user.mount.wait_gone().unwrap();
 
-    let next = crate::shares::mount("evstopped", &user.state, "");
+    let next = crate::sharing::shares::mount("evstopped", &user.state, "");
     fs::write(next.join("last"), "1").unwrap();
     let lines = watcher.until("/last").join("\n");
     assert!(lines.contains("rescan") && !lines.contains("/half"), "{lines}");

@@ -1,88 +1,26 @@
 //! End-to-end tests with real mounts and processes, on the embedded broker or on Apache Kafka
 //! (`KFS_TEST_BROKER=kafka`).
 //!
+//! The modules follow the manual's pages in `spec/`; `manual` and `scenario` span all of them.
+//!
 //! Tests that stop no server or broker share one cluster per process, each with its own users.
 
 mod accounts;
 mod administration;
-mod atime;
-mod backup;
-mod bad_links;
-mod bwlimit;
-mod check;
-mod cli;
-mod coherence;
 mod commands;
-mod counts;
-mod crash;
-mod dev;
-mod differential;
-mod disk_full;
-mod displaced;
-mod distant;
-mod doctor;
-mod epoch;
 mod events;
-mod exerciser;
-mod file_commands;
-mod files;
-mod first_share;
+mod filesystem;
 mod guarantees;
-mod guides;
-mod health;
-mod history_dir;
-mod holes;
-mod interrupts;
-mod jobs;
-mod joining;
-mod large;
-mod layout;
+mod history;
+mod kafka;
 mod library;
-mod listings;
-mod locks;
-mod log;
-mod login;
-mod maps;
-mod members;
-mod memory;
-mod messages;
-mod metrics;
-mod minio;
-mod mount8;
-mod options;
-mod owners;
-mod packet_link;
-mod pipeline;
-mod plain_user;
-mod programs;
-mod quota;
-mod readme;
-mod recipes;
-mod recover;
-mod reference;
-mod refusals;
-mod rekey;
-mod restarts;
-mod restore_points;
-mod rights;
-mod round_trips;
+mod manual;
+mod mounts;
 mod scenario;
-mod secured;
-mod servers;
-mod share_dirs;
-mod share_history;
-mod shares;
-mod shell;
-mod suites;
+mod sharing;
+mod storage;
 mod sync;
-mod takeover;
-mod tenant;
-mod tier;
 mod transfers;
-mod unmount;
-mod unnamed;
-mod versions;
-mod warm;
 
 use harness::{Cluster, Mount};
 use std::sync::OnceLock;

@@ -1,8 +1,8 @@
 //! One scenario per guarantee. The commands set the scene and check the result; only the job uses the adapter.
 
 use super::{Cell, Place};
-use crate::members::reset_password;
 use crate::shared;
+use crate::sharing::members::reset_password;
 
 pub type Scenario = fn(&Cell);
 

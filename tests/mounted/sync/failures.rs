@@ -1,7 +1,7 @@
 //! Sync under crashes, outages, a server restore and exhausted resources.
 
 use super::*;
-use crate::disk_full::small_disk;
+use crate::storage::disk_full::small_disk;
 use crate::{executable, number};
 use std::collections::BTreeSet;
 

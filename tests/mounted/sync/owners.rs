@@ -12,7 +12,7 @@ fn with_recovery(words: &str) -> Invocation {
 
 #[test]
 fn a_transfer_keeps_files_history_locks_and_paths() {
-    let (old, new) = (User::add(shared(), "giver"), crate::shares::User::new("taker"));
+    let (old, new) = (User::add(shared(), "giver"), crate::sharing::shares::User::new("taker"));
     old.sh("mkdir -p a/team; echo first | tee a/team/{plan,log}");
     old.pair(&["a"]);
     old.output("share /s/team taker --rw");

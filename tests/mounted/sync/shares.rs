@@ -84,7 +84,11 @@ fn losing_a_linked_share_deletes_nothing_and_stops_no_other_path() {
     mount.unmount().unwrap();
 
     member.sh("rm cred; touch a/own");
-    crate::members::reset_password("sync-leaver").arg("--credential").arg(member.home.join("cred")).finish().unwrap();
+    crate::sharing::members::reset_password("sync-leaver")
+        .arg("--credential")
+        .arg(member.home.join("cred"))
+        .finish()
+        .unwrap();
     owner.output("rm /s/old");
     member.fails("sync a --once", "password reset");
     assert_eq!(member.output("ls /s"), "own\nteam\n");

@@ -1,0 +1,6 @@
+//! The manual's own examples and generated pages.
+
+mod guides;
+mod readme;
+mod recipes;
+mod reference;
