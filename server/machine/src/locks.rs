@@ -27,6 +27,12 @@ const MAX_WAITING_ON_FILE: usize = 256;
 /// The most locks that one deadlock search examines. A larger cycle goes undetected.
 const MAX_DEADLOCK_STEPS: usize = 65_536;
 
+#[cfg(test)]
+thread_local! {
+    /// The locks and waiters that searches for deadlocks have looked at.
+    pub(crate) static EXAMINED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// The locks of live and dormant sessions.
 #[derive(Default)]
 pub struct Locks {
@@ -389,7 +395,7 @@ impl Locks {
         for ino in files {
             let waiting = self.state.files.get(&ino).into_iter().flat_map(|file| file.waiting());
             #[cfg(test)]
-            let waiting = waiting.inspect(|_| crate::tests::lock::count_examined(1));
+            let waiting = waiting.inspect(|_| EXAMINED.set(EXAMINED.get() + 1));
             for Waiter { wants, .. } in waiting.filter(|waiter| waiter.wants.session == id) {
                 waits.entry(wants.lock.owner).or_default().push((ino, *wants));
             }
@@ -402,7 +408,7 @@ impl Locks {
         let Some(file) = self.state.files.get(&ino) else { return Vec::new() };
         *steps += file.held().len() + 1;
         #[cfg(test)]
-        crate::tests::lock::count_examined(file.held().len());
+        EXAMINED.set(EXAMINED.get() + file.held().len());
         let blockers = file.blockers(wants).map(|held| (held.session, held.lock.owner));
         blockers.filter(|(_, owner)| may_deadlock(owner)).collect()
     }

@@ -14,7 +14,7 @@ mod history;
 mod hostile;
 mod initial_content;
 mod lease;
-pub(crate) mod lock;
+mod lock;
 mod marks;
 mod model;
 mod orphans;

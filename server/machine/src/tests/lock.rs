@@ -4,6 +4,7 @@ mod courtesy;
 
 use super::audit::audit;
 use super::*;
+use crate::locks::EXAMINED;
 use LockMode::{Exclusive, Shared};
 use proptest::prelude::*;
 use proto::message::Activity;
@@ -423,15 +424,6 @@ fn activity_counts_sessions_locks_and_waiters() {
     assert_eq!(world.machine.activity(), busy);
     world.call(&mut a, Op::Session(SessionOp::Close)).expect("closes");
     assert_eq!(world.machine.activity(), Activity { sessions: 1, locks: 1, waiting: 0, reserved_bytes: 0 });
-}
-
-thread_local! {
-    /// The locks and waiters that searches for deadlocks have looked at.
-    static EXAMINED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-}
-
-pub(crate) fn count_examined(locks: usize) {
-    EXAMINED.set(EXAMINED.get() + locks);
 }
 
 #[test]
