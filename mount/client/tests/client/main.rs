@@ -14,7 +14,7 @@ use proto::chunk::ValuePurpose;
 use proto::frame::{Kind, frames};
 use proto::keys::KeyPair;
 use proto::log::altered::Altered;
-use proto::log::{Log, REQUEST_PARTITIONS, Start, Topic};
+use proto::log::{REQUEST_PARTITIONS, Start, Topic};
 use proto::message::{
     Delete, FileKind, Lease, NewInode, Op, Outcome, Owner, Piece, Quota, Refusal, Resource, Source, Upload, View,
     WriteAt,
