@@ -86,8 +86,8 @@ impl CallError {
 #[non_exhaustive]
 pub enum ExtensionError {
     #[error(
-        "the cluster does not support this request, which needs machine version 2; upgrade all servers and run them \
-         without --machine-version (`kfs-server status` shows their versions)"
+        "the cluster does not support this request, which needs a later machine version; upgrade all servers and run \
+         them without --machine-version (`kfs-server status` shows their versions)"
     )]
     Unsupported,
     #[error(transparent)]
