@@ -49,6 +49,12 @@ release!(release_28b35ae, "28b35ae", 4, released_clients_use_a_transferred_share
 release!(release_19c583a5, "19c583a5", 5, released_clients_use_a_transferred_share);
 release!(release_a325e6d6, "a325e6d6", 6, released_clients_use_a_transferred_share);
 
+/// With a lower number, commands in a mount would fall back as they do for a released mount.
+#[test]
+fn mounts_relay_the_current_machine_version() {
+    assert_eq!(mount::sys::control::server::RELAYED_MACHINE_VERSION, MACHINE_VERSION);
+}
+
 impl Release {
     fn programs(self) -> Programs {
         Programs::at(artifact(&format!("released/{}/bin", self.commit)))
