@@ -204,7 +204,8 @@ next_mount_sends_the_journal() {
 outbox_recipe_delivers_and_announces_a_file() {
     kcat -L -b kafka1:9092 -t files.arrived -X allow.auto.create.topics=true
     install -d -o alice ~alice /srv/outbox
-    runuser -l alice -c 'kfs login alice@kafka1:9092 --password-file - && kfs mkdir /inbox' <<<'a password'
+    install -o alice -m 600 alice.kfs ~alice
+    runuser -l alice -c 'kfs login alice.kfs && kfs mkdir /inbox'
     manual recipes.md 'Outbox to Kafka topic' ini |
         awk -F '[ ,]' '/^# kfs-/ { unit = "/etc/systemd/system/" $2 } { print >unit }'
     # The file belongs to root, so the service needs its capability.
@@ -220,7 +221,7 @@ user_unit_syncs_a_folder() {
     # The image masks the user manager, to speed up the other steps.
     systemctl unmask user@.service
     systemctl start user@0.service
-    kfs login alice@kafka1:9092 --password-file - <<<'a password'
+    kfs login alice.kfs
     { manual sync.md 'Sync a folder' sh | grep -e --init && manual sync.md 'Start it at login' sh; } >steps
     bash -eux steps
     echo synced >~/Documents/note
