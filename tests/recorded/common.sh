@@ -26,6 +26,9 @@ in_mounted_image() {
     umount /var/opt
 }
 
+# in_git DIR ARGUMENTS...: runs a git command that needs an author.
+in_git() { git -c user.name=anna -c user.email=anna@example.com -C "$@"; }
+
 # Replaces a file with stdin, as an editor does.
 save() { cat >"$1.new" && mv "$1.new" "$1"; }
 

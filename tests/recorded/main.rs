@@ -4,6 +4,7 @@ mod minio;
 mod team;
 mod version_5;
 mod version_6;
+mod version_7;
 
 use harness::Scratch;
 use harness::recorded::{Recording, checkpoint};

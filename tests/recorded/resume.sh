@@ -368,4 +368,69 @@ changed_page() {
     fails 'is damaged' timeout 60 env KFS_BROKERS="$BROKERS" kfs-server run --data data
 }
 
+# The default configuration is another cluster's, so only the invitation's settings reach this one.
+invited_login() {
+    cp -a expected/carl devices/carl
+    sed -i -E "s/(127.0.0.1|localhost):[0-9]+/$BROKERS/; s/(\"checksum\": )\"\w+\"/\1null/" devices/carl/config/kfs/logins/*/login.json
+    printf '[kafka]\n"security.protocol" = "ssl"\n' >devices/carl/config/kfs/config.toml
+    test "$(carl cat /note)" = invited
+}
+
+unused_invitation() {
+    dora login "dora@$BROKERS" --password-file first-password
+    dora ls /
+}
+
+share_links() {
+    for name in displaced renamed relinked unlinked; do test "$(bob cat /Shared/anna/$name/file)" = $name; done
+    test "$(anna cat /{displaced,renamed,renamed.old,other-link}/file | xargs)" = 'private private renamed relinked'
+    for name in displaced renamed; do anna shares --json | grep -F "\"displaced_by\":[\"/$name\"]"; done
+}
+
+# The second machine gets its rules only from the stored markers.
+git_markers() {
+    for folder in code repository; do
+        anna sync $folder --once
+        anna sync $folder-copy --init /$folder --once
+    done
+    for dir in code/{app,project} repository code-copy/{app,project} repository-copy; do
+        echo private >$dir/.env
+        echo new >"$dir/$(tr / - <<<$dir).c"
+    done
+    for folder in {code,repository}{-copy,}; do anna sync $folder --once; done
+    for dir in code/{app,project} repository; do
+        test "$(anna ls /$dir | grep -c '\.c$')" = 3
+        fails '[Nn]o such' anna cat /$dir/.env
+    done
+    for dir in code{,-copy}/app; do
+        git -C $dir fsck --strict
+        test "$(git -C $dir show stash:main.c)" = stashed
+    done
+    git -C code/app rev-parse origin/main FETCH_HEAD
+    git -C work-tree status
+}
+
+held_allowance() {
+    fails '[Nn]o such' bob cat /work/unsent-1
+    mount_as bob
+    bob flush mnt/bob
+    for number in 1 2 3; do bob cat /work/unsent-$number | cmp <(seq 20000) -; done
+    fusermount3 -u mnt/bob
+}
+
+restore_newest() {
+    local backups=(nightly/*)
+    rm -r data
+    server restore "${backups[0]}" --check
+    server restore "${backups[1]}" --data data
+}
+
+rotate() {
+    local backups=(nightly/*)
+    server backup nightly --keep 2 --yes --data data 2>&1 | tee -a /dev/stderr >report
+    grep 'reusing the earlier backup' report
+    test ! -e "${backups[0]}" -a -e "${backups[1]}"
+    for backup in nightly/*; do server restore "$backup" --check; done
+}
+
 "$@"

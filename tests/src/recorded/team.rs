@@ -118,16 +118,12 @@ async fn record(programs: Programs) -> Result<Recording> {
     let copying = start_copying(&*log, &copy)?;
 
     cluster.init_and_start()?;
-    run_step(&cluster, "record.sh", "before_rekey")?;
-    cluster.stop_server()?;
-    run_step(&cluster, "record.sh", "rekey")?;
-    cluster.start_server()?;
-    run_step(&cluster, "record.sh", "after_rekey")?;
+    run_step(&cluster, "record.sh", "work")?;
 
-    run_step(&cluster, "record.sh", "reserve_quota")?;
+    run_step(&cluster, "record.sh", "hold_allowance")?;
     let mount = Mount::at(&cluster.dir().join("mnt/bob")).context("the script has left no mount to kill")?;
     cluster.broker.down()?;
-    run_step(&cluster, "record.sh", "copy_offline")?;
+    run_step(&cluster, "record.sh", "write_offline")?;
     mount.kill()?;
     // A consumer may not survive the outage.
     copying.abort();
