@@ -7,7 +7,6 @@ import os
 import posixpath
 import stat
 import time
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from functools import partial
@@ -65,6 +64,7 @@ class KfsFileSystem(AbstractFileSystem):
     root_marker = "/"
     # Instances share the child process. A cached one would keep an earlier meaning of `at="1h ago"`.
     cachable = False
+    transaction_type = _transactions.Transaction
 
     def __init__(
         self,
@@ -335,7 +335,7 @@ class KfsFileSystem(AbstractFileSystem):
         is_plain = not kwargs and type(self).get_file is KfsFileSystem.get_file
         batch = partial(get_each, self._login, listing.tree.at) if is_plain else None
         create = partial(_download_directory, listing.tree)
-        transfer_all(*plan, create, _refusing_links(listing, download), callback, batch)
+        transfer_all(*plan, create, _only_files(listing, download), callback, batch)
 
     # Writing
 
@@ -369,16 +369,17 @@ class KfsFileSystem(AbstractFileSystem):
     ) -> None:
         def upload(source: str, target: str, progress: Callback) -> None:
             if recursive and len(pairs) > 1 and os.path.exists(source) and not os.path.isfile(source):
-                warnings.warn(f"skipped {source}: it is not a file, directory or symlink", stacklevel=1)
-            else:
-                self.put_file(source, target, callback=progress, **kwargs)
+                raise _special_file(source)
+            self.put_file(source, target, callback=progress, **kwargs)
 
         def create(source: str, target: str) -> None:
             # fsspec lists an unreadable directory and a symlink to a directory as empty.
             if recursive and not os.access(source, os.R_OK | os.X_OK):
                 raise PermissionError(errno.EACCES, "cannot list the directory", source)
-            if recursive and os.path.islink(source) and source not in parents:
-                warnings.warn(f"skipped the files in {source!r}: it is a symlink; put it separately", stacklevel=1)
+            if recursive and os.path.islink(source) and source not in parents and os.listdir(source):
+                raise OSError(
+                    errno.EINVAL, f"cannot copy {source!r}: it is a symlink to a directory; put it separately"
+                )
             self._upload_directory(source, target)
 
         lpath, rpath = _as_text(lpath), _as_text(rpath)
@@ -422,7 +423,7 @@ class KfsFileSystem(AbstractFileSystem):
         self._ensure_current(kwargs.get("at"))
         listing = Listing(self._tree())
         plan = _plan(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
-        transfer_all(*plan, self._copy_directory, _refusing_links(listing, copy_one), DEFAULT_CALLBACK)
+        transfer_all(*plan, self._copy_directory, _only_files(listing, copy_one), DEFAULT_CALLBACK)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
@@ -534,21 +535,23 @@ def _plan(
 ) -> tuple[list[Pair], list[Pair]]:
     """The pairs to copy from kfs, and the directories to create first."""
     pairs = pair(listing, source, destination, target, recursive, maxdepth)
-    special = {path for path, _ in pairs if listing.is_listed_as(path, "other")}
-    for path in special:
-        warnings.warn(f"skipped {path}: it is not a file, directory or symlink", stacklevel=3)
-    pairs = [it for it in pairs if it[0] not in special]
     return pairs, directories(pairs, source, target, lambda path: listing.is_listed_as(path, "directory"))
 
 
-def _refusing_links(listing: Listing, transfer: _Transfer) -> _Transfer:
+def _only_files(listing: Listing, transfer: _Transfer) -> _Transfer:
     def checked(source: str, target: str, progress: Callback) -> None:
         if listing.is_listed_as(source, "link"):
             listing.tree.resolve(source)
             raise unfollowable(source)
+        if listing.is_listed_as(source, "other"):
+            raise _special_file(source)
         transfer(source, target, progress)
 
     return checked
+
+
+def _special_file(path: str) -> OSError:
+    return OSError(errno.EINVAL, f"cannot copy {path!r}: it is a fifo, socket or device; select the other files")
 
 
 def _download_directory(tree: Tree, source: str, target: str) -> None:

@@ -8,6 +8,8 @@ import os
 import threading
 from typing import Any
 
+import fsspec.transaction
+
 from ._child import Login
 
 #: A process, a thread and a login.
@@ -15,6 +17,24 @@ Scope = tuple[int, threading.Thread, Login]
 
 # By `id`, because filesystems with the same options are equal.
 _running: dict[int, tuple[Scope, Any]] = {}
+
+
+class Transaction(fsspec.transaction.Transaction):
+    """Ends even if a commit fails. Before 2026.9, fsspec's keeps running, and never publishes the later writes."""
+
+    fs: Any
+
+    def complete(self, commit: bool = True) -> None:
+        self.fs._intrans = False
+        self.fs._transaction = None
+        self.fs = None
+        try:
+            while commit and self.files:
+                self.files[0].commit()
+                self.files.popleft()
+        finally:
+            while self.files:
+                self.files.popleft().discard()
 
 
 def scope(login: Login) -> Scope:

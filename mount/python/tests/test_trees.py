@@ -139,6 +139,33 @@ def test_a_swap_of_a_shared_folder_fails_before_the_share_is_emptied(fs, guest, 
     run("kfs", "unshare", site, "guest")
 
 
+def test_a_put_that_omits_entries_stores_the_rest_and_raises(fs, top, tmp_path):
+    for name in ("source", "elsewhere", "empty"):
+        (tmp_path / name).mkdir()
+    for name in ("source/a", "source/z", "elsewhere/omitted"):
+        (tmp_path / name).write_text(name)
+    os.symlink("../empty", tmp_path / "source/harmless")
+    fs.put(f"{tmp_path}/source/", f"{top}/whole", recursive=True)
+    os.symlink("../elsewhere", tmp_path / "source/linked")
+    os.mkfifo(tmp_path / "source/pipe")
+    with pytest.raises(OSError, match=r"(?s)2 paths failed.*linked': it is a symlink.*pipe': it is a fifo"):
+        fs.put(f"{tmp_path}/source/", f"{top}/copy", recursive=True)
+    assert fs.find(f"{top}/copy") == [f"{top}/copy/a", f"{top}/copy/z"]
+    fs.put(f"{tmp_path}/source/linked/", f"{top}/copy/linked", recursive=True)
+    assert fs.cat(f"{top}/copy/linked/omitted") == b"elsewhere/omitted"
+
+
+@pytest.mark.ci
+def test_a_get_or_copy_that_omits_a_fifo_raises_at_the_end(fs, top, mounted, tmp_path):
+    fs.pipe({f"{top}/tree/a": b"a", f"{top}/tree/z": b"z"})
+    os.mkfifo(mounted / "tree/pipe")
+    run("kfs", "flush", mounted)
+    for call, target in [(fs.get, tmp_path / "copy"), (fs.copy, f"{top}/copy")]:
+        with pytest.raises(OSError, match="pipe': it is a fifo"):
+            call(f"{top}/tree", target, recursive=True)
+    assert sorted(os.listdir(tmp_path / "copy")) == sorted(os.listdir(mounted / "copy")) == ["a", "z"]
+
+
 def link(mounted, **targets):
     for name, target in targets.items():
         os.symlink(target, mounted / name)

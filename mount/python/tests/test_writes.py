@@ -1,5 +1,6 @@
 """A path has its old content or all of the new."""
 
+import contextlib
 import errno
 import gc
 import gzip
@@ -11,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import fsspec
 import pytest
-from support import MIB, Traffic, child_pid, noise, peak_memory, start_python, wait_until
+from support import MIB, Traffic, child_pid, noise, peak_memory, run, start_python, wait_until
 
 import kfs
 
@@ -106,6 +107,28 @@ def test_a_transaction_publishes_at_its_end(fs, path):
         fs.pipe(path, b"new")
         assert fs.cat(path) == b"old"
     assert fs.cat(path) == b"new"
+
+
+@pytest.mark.parametrize("is_block", [True, False])
+def test_a_failed_commit_ends_the_transaction(fs, top, is_block, monkeypatch):
+    # The result must not depend on fsspec's version of this method.
+    monkeypatch.delattr(fsspec.transaction.Transaction, "complete")
+    with pytest.raises(FileExistsError), fs.transaction if is_block else contextlib.nullcontext():
+        if not is_block:
+            fs.start_transaction()
+        fs.pipe(f"{top}/before", b"published")
+        fs.pipe_file(f"{top}/taken", b"refused", mode="create")
+        fs.pipe(f"{top}/after", b"discarded")
+        run("kfs", "put", "/dev/null", f"{top}/taken")
+        if not is_block:
+            fs.end_transaction()
+    fs.pipe(f"{top}/later", b"1")
+    with fsspec.open(f"kfs://{top}/url", "wb") as file:
+        file.write(b"2")
+    with fs.transaction:
+        fs.pipe(f"{top}/next", b"3")
+    stored = {name.removeprefix(f"{top}/"): content for name, content in fs.cat(f"{top}/*").items()}
+    assert stored == {"before": b"published", "taken": b"", "later": b"1", "url": b"2", "next": b"3"}
 
 
 def test_a_full_quota_keeps_the_old_file(guest):
