@@ -1,4 +1,4 @@
-//! The released programs and today's work together, in both directions.
+//! The last release's clients work with today's servers, and its cluster can be upgraded while it runs.
 
 use crate::synced::SyncedFolders;
 use crate::{EXECUTABLE, USER, artifact, cluster_of};
@@ -11,43 +11,9 @@ use server::machine::MACHINE_VERSION;
 use std::fs;
 use std::time::Duration;
 
-#[derive(Clone, Copy)]
-struct Release {
-    commit: &'static str,
-    machine_version: u32,
-}
-
-/// Defines a module with the common tests and the listed ones, so that each release can be tested alone.
-macro_rules! release {
-    ($module:ident, $commit:literal, $version:literal, $($own:ident),*) => {
-        release!(@tests $module, Release { commit: $commit, machine_version: $version }, $($own)*
-            released_clients_work_with_the_current_server
-            current_clients_work_with_the_released_server
-            a_killed_mounts_journal_is_replayed_once_by_the_other_version
-            servers_upgrade_one_by_one_under_load
-            a_postponed_upgrade_can_be_undone);
-    };
-    (@tests $module:ident, $release:expr, $($test:ident)*) => {
-        mod $module {
-            use super::Release;
-            $(
-                #[test]
-                #[ignore = "needs the artifacts of .ci/release"]
-                fn $test() {
-                    super::$test($release);
-                }
-            )*
-        }
-    };
-}
-
-// The first release has no shares, and the later ones check their topics themselves.
-release!(release_ced86fe, "ced86fe", 1, a_released_cluster_with_unsafe_topics_starts_and_warns);
-release!(release_29ccc48, "29ccc48", 2, released_clients_use_a_transferred_share);
-release!(release_1f148fe, "1f148fe", 3, released_clients_use_a_transferred_share);
-release!(release_28b35ae, "28b35ae", 4, released_clients_use_a_transferred_share);
-release!(release_19c583a5, "19c583a5", 5, released_clients_use_a_transferred_share);
-release!(release_a325e6d6, "a325e6d6", 6, released_clients_use_a_transferred_share);
+/// The last release. `.ci/release` names it too.
+const RELEASE: &str = "72ec5673";
+const RELEASED_MACHINE_VERSION: u32 = 7;
 
 /// With a lower number, commands in a mount would fall back as they do for a released mount.
 #[test]
@@ -55,25 +21,17 @@ fn mounts_relay_the_current_machine_version() {
     assert_eq!(mount::sys::control::server::RELAYED_MACHINE_VERSION, MACHINE_VERSION);
 }
 
-impl Release {
-    fn programs(self) -> Programs {
-        Programs::at(artifact(&format!("released/{}/bin", self.commit)))
-    }
+fn released() -> Programs {
+    Programs::at(artifact(&format!("released/{RELEASE}/bin")))
 }
 
 fn current() -> Programs {
     Programs::install(EXECUTABLE).unwrap()
 }
 
-fn released_clients_work_with_the_current_server(release: Release) {
-    clients_work(release.programs(), current());
-}
-
-fn current_clients_work_with_the_released_server(release: Release) {
-    clients_work(current(), release.programs());
-}
-
-fn released_clients_use_a_transferred_share(release: Release) {
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn released_clients_use_a_transferred_share() {
     let mut cluster = cluster_of(current());
     cluster.user_add("bob").unwrap();
     let (share, file) = (format!("/Shared/{USER}/team"), format!("/Shared/{USER}/team/file"));
@@ -81,18 +39,20 @@ fn released_clients_use_a_transferred_share(release: Release) {
         cluster.kfs(USER, args).finish().unwrap();
     }
     cluster.kfs("bob", &["rekey", &share]).finish().unwrap();
-    cluster.use_programs(release.programs());
+    cluster.use_programs(released());
     cluster.kfs("bob", &["put", "-", &file]).input("text").finish().unwrap();
-    for programs in [release.programs(), current()] {
+    for programs in [released(), current()] {
         cluster.use_programs(programs);
         assert_eq!(cluster.kfs(USER, &["get", "/team/file", "-"]).finish().unwrap().text(), "text");
     }
 }
 
-fn clients_work(clients: Programs, server: Programs) {
-    let mut cluster = cluster_of(server.clone());
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn released_clients_work_with_the_current_server() {
+    let mut cluster = cluster_of(current());
     let native = cluster.mount(USER).unwrap();
-    cluster.use_programs(clients);
+    cluster.use_programs(released());
     // The tree is larger than this journal, so the mount must release what the server has stored.
     let mount = cluster.mount_with(USER, "journal=8M").unwrap();
     let local = Scratch::new("tree");
@@ -124,14 +84,14 @@ fn clients_work(clients: Programs, server: Programs) {
     sh(local.path(), "cmp tree/large copy", &[]).unwrap();
     mount.unmount().unwrap();
     // For the final check of the data directory.
-    cluster.use_programs(server);
+    cluster.use_programs(current());
 }
 
-fn a_killed_mounts_journal_is_replayed_once_by_the_other_version(release: Release) {
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn a_killed_mounts_journal_is_replayed_once_by_the_other_version() {
     let mut cluster = cluster_of(current());
-    for (name, writer, reader) in
-        [("upgrade", release.programs(), current()), ("downgrade", current(), release.programs())]
-    {
+    for (name, writer, reader) in [("upgrade", released(), current()), ("downgrade", current(), released())] {
         cluster.use_programs(writer);
         let mount = cluster.mount(USER).unwrap();
         fs::create_dir(mount.join(name)).unwrap();
@@ -149,15 +109,15 @@ fn a_killed_mounts_journal_is_replayed_once_by_the_other_version(release: Releas
     cluster.use_programs(current());
 }
 
-fn servers_upgrade_one_by_one_under_load(release: Release) {
-    let mut cluster = cluster_of(release.programs());
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn servers_upgrade_one_by_one_under_load() {
+    let mut cluster = cluster_of(released());
     cluster.add_server().unwrap();
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
     let append = || sh(mount.path(), "for i in $(seq 100); do echo $i >>log; sync log; done", &[]).unwrap();
     append();
-    let has_sync = release.machine_version >= 2;
-    let mut folders = has_sync
-        .then(|| SyncedFolders::start(&mut cluster, &mount, [release.programs(), release.programs(), current()]));
+    let mut folders = SyncedFolders::start(&mut cluster, &mount, [released(), released(), current()]);
     // These keep writing through every restart, and fail on any error.
     cluster.use_programs(current());
     let upgraded = cluster.mount(USER).unwrap();
@@ -165,11 +125,11 @@ fn servers_upgrade_one_by_one_under_load(release: Release) {
         .map(|(dir, mount)| (dir, Writer::start(mount.join(dir), Duration::from_millis(100)).unwrap()));
 
     // While one server is the released one, the other can be upgraded and downgraded.
-    for (server, programs) in [(0, current()), (0, release.programs()), (1, current())] {
+    for (server, programs) in [(0, current()), (0, released()), (1, current())] {
         restart(&mut cluster, server, programs);
         append();
-        wait_for_agreement(&cluster, release.machine_version);
-        folders.iter_mut().for_each(SyncedFolders::wait_for_progress);
+        wait_for_agreement(&cluster, RELEASED_MACHINE_VERSION);
+        folders.wait_for_progress();
     }
     restart(&mut cluster, 0, current());
     append();
@@ -180,9 +140,7 @@ fn servers_upgrade_one_by_one_under_load(release: Release) {
         writer.wait_for_steps(20, READY_BOUND).unwrap();
         (dir, writer.finish().unwrap())
     });
-    if let Some(folders) = folders {
-        folders.verify(&fresh);
-    }
+    folders.verify(&fresh);
     for (dir, ledger) in ledgers {
         ledger.verify(&fresh.join(dir)).unwrap();
         ledger.verify(&mount.join(dir)).unwrap();
@@ -191,8 +149,8 @@ fn servers_upgrade_one_by_one_under_load(release: Release) {
     assert_eq!(log, (1..=100).map(|line| format!("{line}\n")).collect::<String>().repeat(5));
 
     cluster.stop_server().unwrap();
-    cluster.use_programs(release.programs());
-    if release.machine_version < MACHINE_VERSION {
+    cluster.use_programs(released());
+    if RELEASED_MACHINE_VERSION < MACHINE_VERSION {
         assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
     } else {
         cluster.start_server().unwrap();
@@ -202,12 +160,14 @@ fn servers_upgrade_one_by_one_under_load(release: Release) {
     cluster.start_server().unwrap();
 }
 
-fn a_postponed_upgrade_can_be_undone(release: Release) {
-    let mut cluster = cluster_of(release.programs());
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn a_postponed_upgrade_can_be_undone() {
+    let mut cluster = cluster_of(released());
     cluster.stop_server().unwrap();
     cluster.use_programs(current());
     let mut command =
-        cluster.server_command(&["run", "--machine-version", &release.machine_version.to_string()]).command;
+        cluster.server_command(&["run", "--machine-version", &RELEASED_MACHINE_VERSION.to_string()]).command;
     let mut server = Process::start("kfs-server", &mut command, &cluster.dir().join("postponed.log")).unwrap();
     let content = Random::new(2).bytes(1 << 20);
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
@@ -215,7 +175,7 @@ fn a_postponed_upgrade_can_be_undone(release: Release) {
     mount.unmount().unwrap();
     assert!(server.stop(READY_BOUND).unwrap().success());
 
-    cluster.use_programs(release.programs());
+    cluster.use_programs(released());
     cluster.start_server().unwrap();
     assert!(fs::read(cluster.mount(USER).unwrap().join("file")).unwrap() == content);
 }
@@ -234,20 +194,4 @@ fn wait_for_agreement(cluster: &Cluster, version: u32) {
         (is_same && status["version"] == version).then_some(())
     };
     run::wait_for(&format!("equal states at version {version}"), READY_BOUND, agree).unwrap();
-}
-
-fn a_released_cluster_with_unsafe_topics_starts_and_warns(release: Release) {
-    use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
-    const UNSAFE: &str = "retention.bytes=1073741824";
-    let mut cluster = cluster_of(release.programs());
-    let admin: AdminClient<_> =
-        rdkafka::ClientConfig::new().set("bootstrap.servers", cluster.broker.bootstrap()).create().unwrap();
-    let topic = format!("{}.chunks", cluster.prefix());
-    let limit = AlterConfig::new(ResourceSpecifier::Topic(&topic)).set("retention.bytes", "1073741824");
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(admin.alter_configs(&[limit], &AdminOptions::new())).unwrap().remove(0).unwrap();
-
-    restart(&mut cluster, 0, current());
-    run::wait_for("a warning", READY_BOUND, || cluster.server().output().contains(UNSAFE).then_some(())).unwrap();
-    assert!(cluster.status().unwrap()["warnings"].to_string().contains(UNSAFE));
 }

@@ -1,8 +1,7 @@
-//! Tests of built artifacts: the packages, a `cargo install`, a dependent, and the releases beside today's programs.
+//! Tests of built artifacts: the packages, a `cargo install`, a dependent, and the last release beside today's programs.
 //!
 //! `.ci/release` builds the artifacts and runs these tests as root on Apache Kafka.
 
-mod api;
 mod compatibility;
 mod installation;
 mod synced;

@@ -1,6 +1,6 @@
-"""The names and signatures of each release still hold.
+"""The names and signatures of the last release still hold.
 
-`python test_released_api.py >released/VERSION.json` records the installed package. Never record a release again.
+`python test_released_api.py >released/VERSION.json` records the installed package. Do so only at a release.
 """
 
 import dataclasses
