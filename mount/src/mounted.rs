@@ -117,7 +117,7 @@ impl Mounted {
         let (attached, exposed) = attach::attach_over(source, dir, options, &extra.labels, takeover.old.as_ref())?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
-            // The caller reports the original error. If the detach fails too, the supervisor cleans up.
+            // The caller reports the original error. If the detach fails too, the next mount replaces this one.
             let _ = detach(&identity, DetachMode::Lazy);
             error
         };

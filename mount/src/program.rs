@@ -25,9 +25,8 @@ use kfs_sys::attach;
 use kfs_sys::automount;
 use kfs_sys::control::waiting::{Note, WaitingMount};
 use kfs_sys::daemon::{Readiness, Side, daemonize};
-use kfs_sys::detach::{DetachMode, detach};
 use kfs_sys::helper::{self, Helper, MountCall};
-use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
+use kfs_sys::mountinfo::MountIdentity;
 use kfs_sys::options::{ExtraOptions, MountOptions, Source, advice};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::{Role, Supervisor};
@@ -555,13 +554,7 @@ fn serve(
             Ok(started) => started,
             Err(error) => {
                 readiness.failed(call.failure_code, &format!("{error:#}"));
-                // Detach a dead mount that cannot be restarted, or mount(8) would consider it mounted.
-                if let Some(dead) = &prepared.dead
-                    // A newer mount on this directory may have reused the dead mount's ids.
-                    && matches!(probe(dead.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead))
-                {
-                    let _ = detach(dead, DetachMode::Lazy);
-                }
+                // A dead mount stays for the next one to replace, without further restarts.
                 supervisor.forget();
                 return Err(());
             }

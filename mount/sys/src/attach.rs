@@ -22,7 +22,7 @@ use rustix::mount::MountFlags;
 
 use super::control::lock_mounting;
 use super::detach::{DetachMode, detach};
-use super::exposed::{self, Exposed};
+use super::exposed::Exposed;
 use super::mountinfo::{MountEntry, MountIdentity, MountpointState, examine};
 use super::options::{Labels, MountOptions};
 
@@ -140,29 +140,10 @@ pub fn attach_over(
     // Without the lock, mounting still works unless another process mounts on this directory at the same time.
     let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, earlier) = usable_mountpoint(dir, options.nonempty, old)?;
-    let swapped = earlier.as_ref().filter(|_| is_root()).and_then(|entry| {
-        let note = |error: &io::Error| {
-            tracing::info!(
-                "cannot mount beneath the earlier mount ({error}), which needs Linux 6.5 and a source of at most 255 \
-                 bytes; detaching it first"
-            )
-        };
-        replace(entry, source, options, labels).inspect_err(note).ok()
-    });
-    let (fd, exposed) = match swapped {
-        Some(fd) => (fd, None),
-        None => {
-            if let Some(earlier) = &earlier {
-                refuse_unproven_options(old.map(|_| earlier), options, labels)?;
-                exposed::begin_restart(&dir);
-                detach_earlier(&dir, old)?;
-            }
-            let since = exposed::restart_time(&dir).or(earlier.map(|_| SystemTime::now()));
-            let exposed = since.and_then(|since| Exposed::open(&dir, since));
-            (mount(source, &dir, options, labels)?, exposed)
-        }
+    let (fd, exposed) = match earlier {
+        Some(earlier) => take_over(&earlier, source, options, labels, old)?,
+        None => (mount(source, &dir, options, labels)?, None),
     };
-    exposed::end_restart(&dir);
     match MountIdentity::at(&dir) {
         Ok(Some((identity, entry))) if entry.is_kfs() => {
             if is_root()
@@ -192,6 +173,33 @@ pub(super) fn is_root() -> bool {
 
 fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
     if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
+}
+
+/// Mounts in the place of `earlier`, which is dead or `old`. Also returns the directory below, if it was bare meanwhile.
+fn take_over(
+    earlier: &MountEntry,
+    source: &OsStr,
+    options: &MountOptions,
+    labels: &Labels,
+    old: Option<&MountIdentity>,
+) -> Result<(OwnedFd, Option<Exposed>), AttachError> {
+    if is_root() {
+        match replace(earlier, source, options, labels) {
+            Ok(fd) => return Ok((fd, None)),
+            Err(error) => tracing::info!(
+                "cannot mount beneath the earlier mount ({error}), which needs Linux 6.5 and a source of at most 255 \
+                 bytes; detaching it first"
+            ),
+        }
+    }
+    refuse_unproven_options(old.map(|_| earlier), options, labels)?;
+    let dir = &earlier.mountpoint;
+    let since = SystemTime::now();
+    detach_earlier(dir, old)?;
+    let exposed = Exposed::open(dir, since);
+    // If the options are rejected, a mount that nothing serves covers the directory again.
+    let cover = |_: &AttachError| drop(mount(source, dir, &MountOptions::default(), &Labels::default()));
+    Ok((mount(source, dir, options, labels).inspect_err(cover)?, exposed))
 }
 
 /// A running mount that has been detached cannot come back, so its successor must not use options that may be rejected.
@@ -236,7 +244,7 @@ fn usable_mountpoint(
     let (dir, state) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
     match state {
         MountpointState::Empty => Ok((dir, None)),
-        MountpointState::NotEmpty if may_hide || exposed::restart_time(&dir).is_some() => Ok((dir, None)),
+        MountpointState::NotEmpty if may_hide => Ok((dir, None)),
         MountpointState::Mounted(entry) if old.is_some_and(|old| old.is_entry(&entry)) => Ok((dir, Some(entry))),
         MountpointState::NotEmpty => Err(AttachError::NotEmpty(dir)),
         MountpointState::Missing => Err(AttachError::Missing(dir)),

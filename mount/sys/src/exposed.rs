@@ -1,9 +1,8 @@
-//! Finds the files that programs saved below a mountpoint while its mount restarted.
+//! Finds the files that programs saved below a mountpoint between the detach of one mount and the next mount.
 //!
 //! Only root can swap mounts atomically. Nor can the directory be made read-only meanwhile, because `fusermount3`
 //! requires write access to it.
 
-use crate::control::note_file;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
@@ -14,9 +13,6 @@ use std::time::{Duration, SystemTime};
 
 /// File times come from a coarse clock, which lags by up to a tick.
 const CLOCK_TICK: Duration = Duration::from_millis(20);
-const RESTART_NOTE: &str = "restart";
-/// After this long without a mount, the files in a directory are probably meant to be there.
-const MAX_RESTART: Duration = Duration::from_secs(3600);
 
 /// The directory below a mount, which programs could reach for a time.
 #[derive(Debug)]
@@ -56,21 +52,4 @@ impl Exposed {
     fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.dir.as_raw_fd()).into()
     }
-}
-
-/// Notes that a killed mount is about to be detached, and that its service manager will mount again.
-pub(crate) fn begin_restart(dir: &Path) {
-    // Without the note, the next mount refuses a directory that is not empty.
-    let _ = note_file(dir, RESTART_NOTE).and_then(File::create);
-}
-
-/// When the restart of the mount on `dir` began, if one is in progress.
-pub(crate) fn restart_time(dir: &Path) -> Option<SystemTime> {
-    let begun = note_file(dir, RESTART_NOTE).and_then(fs::metadata).and_then(|meta| meta.modified()).ok()?;
-    (begun.elapsed().unwrap_or_default() < MAX_RESTART).then_some(begun)
-}
-
-pub(crate) fn end_restart(dir: &Path) {
-    // Usually there is no note.
-    let _ = note_file(dir, RESTART_NOTE).and_then(fs::remove_file);
 }

@@ -1,11 +1,11 @@
-//! The supervisor: a small process that restarts or detaches a mount whose daemon was killed.
+//! The supervisor: a small process that restarts a mount whose daemon was killed.
 //!
-//! * A killed FUSE daemon leaves a directory that returns ENOTCONN, which breaks `mount -a`, automount and autofs. The
-//!   supervisor reads a pipe whose write end only the daemon has, so end of file means that the daemon has exited.
-//! * The supervisor then becomes the daemon, with the settings and secrets from before the fork, and mounts again.
-//!   Until then the dead mount stays, so that writes fail instead of going to the directory below.
-//! * It detaches the mount instead if something else will mount again: an automount, or the manager of a foreground
-//!   daemon.
+//! * The supervisor reads a pipe whose write end only the daemon has, so end of file means that the daemon has exited.
+//! * The dead mount stays, and returns ENOTCONN, until the next mount replaces it. Programs would take the directory
+//!   below for an empty tree, and save files in it.
+//! * The supervisor becomes the daemon, with the settings and secrets from before the fork, and mounts again. A
+//!   foreground daemon is restarted by its caller instead.
+//! * Only a mount on an automount is detached, because the next access mounts it again.
 //! * A killed daemon may be unable to exit: one of its threads waits in the kernel for a page of its own mount, and
 //!   keeps all descriptors open. The supervisor polls for that, and aborts the waiting requests.
 //! * It gets the [`MountIdentity`] after mounting, and never touches another mount.
@@ -57,15 +57,11 @@ pub enum Role {
 }
 
 impl Supervisor {
-    /// Starts a supervisor that detaches the mount when the daemon exits. Call it before any thread exists.
+    /// Starts a supervisor that only aborts the requests of a killed daemon. Call it before any thread exists.
     pub fn fork() -> Result<Self, DaemonError> {
         let forked = fork(|mut watch| {
-            if let Some(identity) = watch.wait_for_last_mount().flatten() {
-                if let Some(dead) = identity.now() {
-                    super::exposed::begin_restart(dead.mountpoint());
-                }
-                // An error cannot be reported here. The next mount on this directory detaches the dead one.
-                let _ = detach(&identity, DetachMode::Force);
+            if let Some(dead) = watch.wait_for_last_mount().flatten().and_then(|identity| identity.now()) {
+                abort(&dead);
             }
             None::<Infallible>
         });
@@ -173,18 +169,21 @@ impl Read for DaemonPipe {
 fn wait_to_restart(mut watch: DaemonPipe, dead_mount: Option<MountIdentity>) -> Option<MountIdentity> {
     let begun = Instant::now();
     let identity = watch.wait_for_last_mount().unwrap_or(dead_mount)?.now()?;
-    if !is_on_automount(&identity) {
-        // A daemon thread that is blocked in the kernel keeps the mount alive, and often waits for this very mount.
-        abort(&identity);
-        watch.wait_for_exit();
-        if matches!(probe(identity.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Dead)) {
-            std::thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(begun.elapsed()));
-            become_daemon();
-            return Some(identity);
-        }
+    if is_on_automount(&identity) {
+        // An error cannot be reported here. The next mount on this directory replaces the dead one.
+        let _ = detach(&identity, DetachMode::Force);
+        return None;
     }
-    let _ = detach(&identity, DetachMode::Force);
-    None
+    // A daemon thread that is blocked in the kernel keeps the mount alive, and often waits for this very mount.
+    abort(&identity);
+    watch.wait_for_exit();
+    if matches!(probe(identity.mountpoint(), PROBE_TIMEOUT), Ok(ProbeResult::Yes)) {
+        // It was unmounted or replaced meanwhile.
+        return None;
+    }
+    std::thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(begun.elapsed()));
+    become_daemon();
+    Some(identity)
 }
 
 /// Whether an automount will mount the directory again at the next access.

@@ -187,9 +187,11 @@ fn dev_can_be_interrupted_during_startup() {
     process.kill();
     let mut process = Process::start("kfs dev", &mut dev.command(&dev.dir()), &dev.scratch.join("log")).unwrap();
     std::thread::sleep(Duration::from_secs(3));
-    assert!(!is_mounted(&dev.dir()), "it was to be met while it starts");
+    assert!(fs::read_dir(dev.dir()).is_err(), "it was to be met while it starts");
     process.signal(libc::SIGINT);
     process.wait(Duration::from_secs(6)).unwrap();
+    assert!(is_mounted(&dev.dir()), "the dead mount stays");
+    sh(dev.scratch.path(), "umount -il mnt || fusermount3 -uz mnt", &[]).unwrap();
 }
 
 #[test]

@@ -131,3 +131,32 @@ fn an_fstab_line_works() {
         "#,
     );
 }
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to run mount(8) and to make namespaces")]
+fn fstab_and_a_container_replace_a_dead_mount() {
+    in_namespace(
+        "revived",
+        r#"
+        mount --bind "$SCRATCH" "$SCRATCH"
+        mount --make-shared "$SCRATCH"
+        # A container binds the mountpoint's parent, and all its processes die together.
+        run_and_kill_container() {
+            unshare --mount --propagation unchanged --pid --fork --kill-child bash -euc '
+                mount -t proc proc /proc
+                mount --rbind "$SCRATCH" /mnt
+                kfs-mount -o "$OPTIONS" "$SOURCE" /mnt/dir
+                echo container >>/mnt/dir/log
+                sync /mnt/dir/log'
+            if ls "$DIR"; then exit 1; fi
+        }
+        run_and_kill_container
+        run_and_kill_container
+        echo "$SOURCE $DIR kfs _netdev,$OPTIONS 0 0" >"$SCRATCH/fstab"
+        mount -T "$SCRATCH/fstab" "$DIR"
+        [ "$(xargs <"$DIR/log")" = "container container" ]
+        umount "$DIR"
+        [ -z "$(mounts)$(ls -A "$DIR")" ]
+        "#,
+    );
+}

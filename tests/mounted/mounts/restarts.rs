@@ -2,12 +2,14 @@
 
 use crate::{executable, in_own_process, mounted, shared};
 use harness::broker::Broker;
-use harness::cluster::{READY_BOUND, is_mounted, is_root};
+use harness::cluster::{READY_BOUND, is_root};
 use harness::distance::Distance;
-use harness::{Cluster, Mount, Process, run};
+use harness::{Cluster, Mount, Process, run, tree};
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::fd::AsRawFd;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 fn status(dir: &Path) -> String {
@@ -122,20 +124,64 @@ fn a_killed_mount_names_its_open_files_and_how_to_restore_an_emptied_one() {
     });
 }
 
-/// A service manager restarts a foreground mount, and the directory is bare until then.
+#[test]
+fn a_killed_foreground_mount_covers_its_directory_until_the_next_one() {
+    shared().user_add("foreground").unwrap();
+    let dir = shared().mountpoint().unwrap();
+    let mut command = shared().mount_command("foreground", "", &dir).arg("-f").command;
+    let _service = Process::start("kfs-mount", &mut command, &shared().dir().join("foreground.log")).unwrap();
+    let killed = run::wait_for("the mount", READY_BOUND, || Mount::at(&dir)).unwrap();
+    fs::write(dir.join("before"), "kept").unwrap();
+    killed.signal(libc::SIGKILL);
+    assert_stays_dead(&dir);
+
+    let mount = shared().mount_at("foreground", "", &dir).unwrap();
+    assert_eq!(fs::read_to_string(dir.join("before")).unwrap(), "kept");
+    mount.unmount().unwrap();
+    tree::lists(&dir, &[]).unwrap();
+}
+
+#[test]
+fn a_mount_that_cannot_restart_covers_its_directory_until_the_next_one() {
+    let whole = mounted("unrestartable");
+    fs::create_dir(whole.join("part")).unwrap();
+    let dir = shared().mountpoint().unwrap();
+    let killed = mount_source("unrestartable", &format!("{}/part", shared().source("unrestartable")), &dir);
+    fs::rename(whole.join("part"), whole.join("moved")).unwrap();
+    killed.signal(libc::SIGKILL);
+    assert_stays_dead(&dir);
+
+    let mount = shared().mount_at("unrestartable", "", &dir).unwrap();
+    assert!(dir.join("moved").is_dir());
+    mount.unmount().unwrap();
+    tree::lists(&dir, &[]).unwrap();
+}
+
+/// Waits until the killed mount's supervisor has ended too. Programs must then get errors.
+fn assert_stays_dead(dir: &Path) {
+    let has_ended = || !Command::new("pgrep").args(["-f", "--"]).arg(dir).output().unwrap().status.success();
+    run::wait_for("the mount's processes to end", READY_BOUND, || has_ended().then_some(())).unwrap();
+    assert_eq!(fs::read_dir(dir).unwrap_err().raw_os_error(), Some(libc::ENOTCONN));
+    assert_eq!(fs::write(dir.join("result"), "").unwrap_err().raw_os_error(), Some(libc::ENOTCONN));
+}
+
+fn mount_source(user: &str, source: &str, dir: &Path) -> Mount {
+    let command = shared().shell(r#"kfs-mount -o "password_file=$1" "$2" "$3""#);
+    Mount::start(command.arg(shared().password_file(user)).arg(source).arg(dir), dir.to_owned()).unwrap()
+}
+
+/// Unless the kernel can swap the mounts, a program can enter the bare directory between them.
 #[test]
 fn saves_during_a_restart_are_reported_and_do_not_block_a_mount() {
     shared().user_add("strays").unwrap();
     let dir = shared().mountpoint().unwrap();
-    let mut command = shared().mount_command("strays", "", &dir).arg("-f").command;
-    let _service = Process::start("kfs-mount", &mut command, &shared().dir().join("strays.log")).unwrap();
-    let killed = run::wait_for("the mount", READY_BOUND, || Mount::at(&dir)).unwrap();
-    fs::write(dir.join("before"), "").unwrap();
-    killed.signal(libc::SIGKILL);
-    run::wait_for("the detach", READY_BOUND, || (!is_mounted(&dir)).then_some(())).unwrap();
-    fs::write(dir.join("result"), "42").unwrap();
+    let bare = File::open(&dir).unwrap();
+    let killed = shared().mount_at("strays", "", &dir).unwrap();
+    killed.leave_dead().unwrap();
+    // Not even root can swap in a mount with so long a source.
+    let mount = mount_source("strays", &(shared().source("strays") + &"/".repeat(256)), &dir);
+    fs::write(format!("/proc/self/fd/{}/result", bare.as_raw_fd()), "42").unwrap();
 
-    let mount = shared().mount_at("strays", "", &dir).unwrap();
     // The next mount reports what this one has found.
     run::wait_for("the status", READY_BOUND, || status(&dir).contains("LOSS").then_some(())).unwrap();
     mount.kill().unwrap();

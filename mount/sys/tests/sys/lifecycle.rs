@@ -19,8 +19,8 @@ pub const TESTS: &[Test] = &[
     ("daemon::failures_reach_the_caller", Mounting, failures_reach_the_caller),
     ("daemon::undoes_the_mount_when_the_caller_is_killed", Mounting, undoes_the_mount),
     ("daemon::ctrl_c_on_the_caller_ends_the_daemon", Mounting, ctrl_c_on_the_caller),
-    ("supervisor::detaches_after_kill_9", Mounting, detaches_after_kill_9),
-    ("supervisor::detaches_a_stuck_daemon_after_kill_9", Mounting, detaches_a_stuck_daemon),
+    ("supervisor::leaves_a_killed_mount_to_the_next", Mounting, leaves_a_killed_mount),
+    ("supervisor::frees_a_stuck_daemon_after_kill_9", Mounting, frees_a_stuck_daemon),
     ("supervisor::holds_nothing_and_outlives_signals", Mounting, supervisor_holds_no_descriptors),
     ("supervisor::works_in_the_foreground", Mounting, works_in_the_foreground),
 ];
@@ -47,6 +47,13 @@ fn signal(pid: i32, signal: libc::c_int) {
 fn is_alive(pid: i32) -> bool {
     // A zombie counts as dead.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+/// Waits for the supervisor to end. The mount must then be dead, and still cover its directory.
+pub fn assert_left_dead(at: &Path, supervisor: i32) {
+    assert!(eventually(10, || !is_alive(supervisor)), "the supervisor ends");
+    assert!(entry_at(at).is_some(), "the directory is bare");
+    assert!(std::fs::read_dir(at).is_err() && std::fs::write(at.join("saved"), "").is_err());
 }
 
 fn stderr(output: &Output) -> String {
@@ -112,7 +119,7 @@ fn undoes_the_mount(dir: &Path) {
     assert!(eventually(5, || entry_at(&at).is_some()));
     caller.kill().expect("kills");
     caller.wait().expect("ended");
-    assert!(eventually(5, || entry_at(&at).is_none()), "the daemon noticed, its supervisor cleaned up");
+    assert!(eventually(5, || entry_at(&at).is_none()), "the daemon noticed");
     assert!(!dir.join("f").exists(), "it never became ready");
 }
 
@@ -121,17 +128,17 @@ fn ctrl_c_on_the_caller(dir: &Path) {
     let mut command = daemon("h:1", &at, "late", &dir.join("f"));
     let mut caller =
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped()).spawn().expect("runs");
-    // Wait until the supervisor watches the mount. Unlike the real daemon, this one exits immediately on a signal.
+    // Wait for the mount. Unlike the real daemon, this one exits immediately on a signal.
     let mut line = String::new();
     BufReader::new(caller.stdout.take().expect("piped")).read_line(&mut line).expect("says something");
     signal(caller.id() as i32, libc::SIGINT);
     let output = caller.wait_with_output().expect("ended");
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("signal 15"), "{}", stderr(&output));
-    assert!(eventually(5, || entry_at(&at).is_none()));
+    assert!(std::fs::read_dir(&at).is_err(), "the daemon has ended");
 }
 
-fn detaches_after_kill_9(dir: &Path) {
+fn leaves_a_killed_mount(dir: &Path) {
     let at = subdir(dir, "m");
     for round in 0..3 {
         let file = dir.join(format!("f{round}"));
@@ -140,15 +147,15 @@ fn detaches_after_kill_9(dir: &Path) {
         let open = std::fs::File::open(at.join("hello")).expect("opens");
         let (daemon, supervisor) = pids(&file);
         signal(daemon, libc::SIGKILL);
-        assert!(eventually(5, || entry_at(&at).is_none()), "detached although in use");
-        assert_eq!(std::fs::read_dir(&at).expect("a clean directory").count(), 0);
-        assert!(eventually(5, || !is_alive(supervisor)));
+        assert_left_dead(&at, supervisor);
         drop(open);
     }
+    rustix::mount::unmount(&at, rustix::mount::UnmountFlags::DETACH).expect("unmounts");
+    assert_eq!(std::fs::read_dir(&at).expect("no other mount is below").count(), 0);
 }
 
 /// The killed daemon cannot exit, because it waits in the kernel for a page that only it could supply.
-fn detaches_a_stuck_daemon(dir: &Path) {
+fn frees_a_stuck_daemon(dir: &Path) {
     let at = subdir(dir, "m");
     let output = daemon("h:1", &at, "stuck", &dir.join("f")).output().expect("runs");
     assert!(output.status.success(), "{}", stderr(&output));
@@ -161,7 +168,7 @@ fn detaches_a_stuck_daemon(dir: &Path) {
     // Force the unmount before asserting, so that a failure cannot hang the test.
     let _ = rustix::mount::unmount(&at, rustix::mount::UnmountFlags::FORCE);
     assert!(reader_exited, "whoever reads goes on");
-    assert!(eventually(5, || entry_at(&at).is_none() && !is_alive(supervisor)));
+    assert!(eventually(5, || !is_alive(daemon) && !is_alive(supervisor)));
 }
 
 fn supervisor_holds_no_descriptors(dir: &Path) {
@@ -180,17 +187,19 @@ fn supervisor_holds_no_descriptors(dir: &Path) {
     for number in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
         signal(supervisor, number);
     }
+    std::thread::sleep(std::time::Duration::from_millis(100));
+    assert!(is_alive(supervisor));
     signal(daemon, libc::SIGKILL);
-    assert!(eventually(5, || entry_at(&at).is_none()));
+    assert_left_dead(&at, supervisor);
 }
 
 fn works_in_the_foreground(dir: &Path) {
     let at = subdir(dir, "m");
     let mut child = daemon("h:1", &at, "foreground", &dir.join("f")).spawn().expect("runs");
-    let (daemon, _) = pids(&dir.join("f"));
+    let (daemon, supervisor) = pids(&dir.join("f"));
     assert_eq!(daemon, child.id() as i32);
     assert_eq!(std::fs::read(at.join("hello")).expect("usable"), HELLO);
     child.kill().expect("kills");
     child.wait().expect("ended");
-    assert!(eventually(5, || entry_at(&at).is_none()));
+    assert_left_dead(&at, supervisor);
 }

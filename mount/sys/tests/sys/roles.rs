@@ -9,6 +9,7 @@ use std::process::Command;
 
 use kfs_sys::attach::{attach, preflight};
 use kfs_sys::daemon::{Readiness, Side, daemonize};
+use kfs_sys::detach::{DetachMode, detach};
 use kfs_sys::options::MountOptions;
 use kfs_sys::supervisor::Supervisor;
 
@@ -48,7 +49,7 @@ pub fn run_role(role: &str) {
         "detach" => {
             let (identity, _) =
                 kfs_sys::mountinfo::MountIdentity::at(Path::new(&argument(0))).expect("readable").expect("mounted");
-            kfs_sys::detach::detach(&identity, kfs_sys::detach::DetachMode::Idle).expect("detaches");
+            detach(&identity, DetachMode::Idle).expect("detaches");
         }
         "rundir" => match kfs_sys::control::RunDir::mine() {
             Ok(_) => println!("fine"),
@@ -128,7 +129,7 @@ fn daemon() {
     }
     let pids = format!("{} {}\n", std::process::id(), supervisor.pid());
     if readiness.ready(None).is_err() {
-        // The supervisor detaches the abandoned mount.
+        detach(&attached.identity, DetachMode::Lazy).expect("detaches");
         std::process::exit(9);
     }
     if let Some(file) = std::env::var_os("KFS_SYS_FACTS") {

@@ -14,7 +14,7 @@ use crate::runner::{Test, eventually, mount, subdir};
 
 pub const TESTS: &[Test] = &[
     ("unprivileged::mounts_and_unmounts_through_fusermount3", RealRoot, mounts_and_unmounts),
-    ("unprivileged::kill_9_leaves_a_clean_directory", RealRoot, kill_9),
+    ("unprivileged::a_killed_mount_stays_until_the_next_one_works", RealRoot, kill_9),
     ("unprivileged::refusals_say_what_to_do", RealRoot, refusals),
     ("unprivileged::has_a_private_directory_for_control_sockets", RealRoot, run_dir),
     ("unprivileged::does_not_take_hidden_callers_for_dead_ones", RealRoot, hidden_callers),
@@ -97,11 +97,18 @@ fn kill_9(dir: &Path) {
     let at = own_dir(dir, "m");
     let home = own_dir(dir, "home");
     with_dev_fuse(dir, 0o666, || {
-        assert_eq!(stderr(daemon("h:1", &at, "", &home.join("f"))), "");
-        let (pid, _) = crate::lifecycle::pids(&home.join("f"));
-        // SAFETY: a process of this test's own pid namespace.
-        assert_eq!(unsafe { libc::kill(pid, libc::SIGKILL) }, 0);
-        assert!(eventually(5, || entry_at(&at).is_none()));
+        for pids in [home.join("first"), home.join("second")] {
+            assert_eq!(stderr(daemon("h:1", &at, "", &pids)), "");
+            let (pid, supervisor) = crate::lifecycle::pids(&pids);
+            // SAFETY: a process of this test's own pid namespace.
+            assert_eq!(unsafe { libc::kill(pid, libc::SIGKILL) }, 0);
+            crate::lifecycle::assert_left_dead(&at, supervisor);
+            let message = stderr(daemon("h:1", &at, "allow_other", &pids));
+            assert!(message.contains("user_allow_other"), "{message}");
+            assert!(entry_at(&at).is_some(), "a failed mount has left the directory bare");
+        }
+        rustix::mount::unmount(&at, rustix::mount::UnmountFlags::DETACH).expect("unmounts");
+        assert_eq!(entry_at(&at), None);
     });
 }
 
