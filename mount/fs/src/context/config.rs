@@ -9,6 +9,8 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct FsConfig {
     pub owners: Owners,
+    /// The secondary groups of the user in `owners`, which are shown in spite of [`Owners::every_gid`].
+    pub own_groups: Vec<u32>,
     /// The size of the memory cache for decrypted content.
     pub cache_bytes: usize,
     /// The size of the buffer for unacknowledged writes. A write waits while the buffer is full.
@@ -34,6 +36,7 @@ impl FsConfig {
     pub fn new(owners: Owners) -> FsConfig {
         FsConfig {
             owners,
+            own_groups: Vec::new(),
             cache_bytes: FsConfig::CACHE_BYTES,
             dirty_bytes: FsConfig::DIRTY_BYTES,
             inline_bytes: INLINE_BYTES,
@@ -55,7 +58,7 @@ pub struct Owners {
     /// The ids shown for `Owner::Namespace`.
     pub uid: u32,
     pub gid: u32,
-    /// Show `uid` or `gid` for every inode, for the options `uid=` and `gid=` of an unprivileged mount.
+    /// Show `uid` or `gid` for every inode, as with `idmap=user`.
     pub every_uid: bool,
     pub every_gid: bool,
     /// Permission bits that are not shown.
