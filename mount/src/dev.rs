@@ -98,7 +98,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
                 guest: guest.user.clone(),
             };
             shell.write_files()?;
-            let fs = open(&data, &brokers, credential, &options).await?;
+            let fs = open(&data, &brokers, credential, &options, &extra).await?;
             let journals = fs.client().journal_config().cloned();
             anyhow::Ok((shell, Volumes::start(fs, journals).await))
         };
@@ -145,7 +145,7 @@ fn prepare(dir: &Path, options: &MountOptions) -> anyhow::Result<PathBuf> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
-        // `preflight` reports other problems, and cleans up a dead kfs mount.
+        // `preflight` reports other problems, and accepts a dead kfs mount.
         _ => {}
     }
     attach::preflight(dir, options).map_err(|error| match error {
@@ -207,6 +207,7 @@ async fn open(
     brokers: &str,
     credential: DeviceCredential,
     options: &MountOptions,
+    extra: &ExtraOptions,
 ) -> anyhow::Result<Fs> {
     let config = ClientConfig {
         log: connect(brokers)?,
@@ -222,7 +223,7 @@ async fn open(
     let client = Client::connect(config).await?;
     let relatime = !options.noatime && !options.is_read_only();
     let merge_from = (!options.is_read_only()).then(Default::default);
-    let fs_config = FsConfig { relatime, merge_from, ..FsConfig::new(owners(options, client.owner_ids())) };
+    let fs_config = FsConfig { relatime, merge_from, ..owners::config(options, extra, client.owner_ids()) };
     let wait_limit = client.patience();
     Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await.inspect(Fs::enable_bursts)?)
 }

@@ -4,6 +4,7 @@
 //! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
 //! once it has read the remote directory and mounted it.
 
+pub(crate) mod owners;
 mod replace;
 
 use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted, Takeover};
@@ -19,7 +20,7 @@ use kfs_engines::history::when::{Moment, describe};
 use kfs_engines::remote::session::Session;
 use kfs_fs::disk_cache::{DiskCache, DiskCacheConfig};
 use kfs_fs::error::FsError;
-use kfs_fs::{Fs, FsConfig, Owners};
+use kfs_fs::{Fs, FsConfig};
 use kfs_routing::Volumes;
 use kfs_sys::attach;
 use kfs_sys::automount;
@@ -671,17 +672,13 @@ async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOpt
         return Err(error);
     }
     client.set_bwlimit(extra.bwlimit.bytes_per_second());
-    let mut owners = owners(options, client.owner_ids());
-    if extra.idmap_user {
-        owners = Owners { keep_numbers: false, every_uid: true, every_gid: true, ..owners };
-    }
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
         merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
         tier: disk_cache_config(config).map(|cache| DiskCache::start(&cache)).transpose()?.map(Arc::new),
-        ..FsConfig::new(owners)
+        ..owners::config(options, extra, client.owner_ids())
     };
     let fs_config =
         if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };
@@ -708,20 +705,6 @@ async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
     kfs_sys::logs::say(format_args!("kfs-mount: showing version {}", describe(&mark)));
     client.pin(mark);
     Ok(())
-}
-
-/// Decides which owners the mount shows. A root mount shows the stored ids; an unprivileged mount shows its own user.
-pub(crate) fn owners(options: &MountOptions, namespace_owner: (u32, u32)) -> Owners {
-    let (me, my_group) = (rustix::process::geteuid(), rustix::process::getegid());
-    let (uid, gid) = if me.is_root() { namespace_owner } else { (me.as_raw(), my_group.as_raw()) };
-    Owners {
-        keep_numbers: me.is_root(),
-        uid: options.uid.unwrap_or(uid),
-        gid: options.gid.unwrap_or(gid),
-        every_uid: !me.is_root() && options.uid.is_some(),
-        every_gid: !me.is_root() && options.gid.is_some(),
-        umask: options.umask.unwrap_or(0),
-    }
 }
 
 /// Opens the file beside the journals that replaces the daemon's stderr.

@@ -1,4 +1,8 @@
 //! Reads a caller's groups and capabilities from `/proc`, because FUSE passes only one group and no capabilities.
+//! Also finds the groups of a mount's owner.
+
+use nix::unistd::{Gid, Uid, User, geteuid, getgrouplist, getgroups};
+use std::ffi::CString;
 
 /// CAP_FSETID, as a bit of the effective capabilities.
 const FSETID: u64 = 1 << 4;
@@ -21,6 +25,19 @@ pub fn keeps_setgid(tid: u32, uid: u32, gid: u32, group: u32) -> bool {
 /// Whether the thread `tid`, running as `uid`, may keep the setuid and setgid bits of a file that it changes.
 pub fn keeps_setid(tid: u32, uid: u32) -> bool {
     check_status(tid, uid, |status| has_fsetid(status, uid))
+}
+
+/// The groups of `uid` besides its primary one: those of this process if it runs as `uid`, or else the account's.
+pub fn secondary_groups(uid: u32) -> Vec<u32> {
+    let uid = Uid::from_raw(uid);
+    let account = User::from_uid(uid).ok().flatten();
+    let groups = match &account {
+        _ if uid == geteuid() => getgroups().ok(),
+        Some(user) => CString::new(user.name.as_str()).ok().and_then(|name| getgrouplist(&name, user.gid).ok()),
+        None => None,
+    };
+    let primary = account.map(|user| user.gid);
+    groups.into_iter().flatten().filter(|group| Some(*group) != primary).map(Gid::as_raw).collect()
 }
 
 fn check_status(tid: u32, uid: u32, check: impl FnOnce(&str) -> bool) -> bool {

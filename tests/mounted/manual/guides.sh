@@ -116,6 +116,23 @@ test_boot_guide() {
     [[ $(grep -c '^carol@' /etc/fstab) = 1 && $(echo /etc/kfs/carol-* | wc -w) = 2 ]]
     setpriv --reuid alice --regid alice --clear-groups sh -c 'echo mine >/mnt/files/note'
     umount /mnt/files
+
+    # A line of 0.1 stored numeric owners. Repeating the command updates it, and replaces a dead mount.
+    cp /etc/fstab fstab
+    sed -i s/idmap=user,// /etc/fstab
+    mount /mnt/files
+    install -m 600 -o 4321 -g 4321 /mnt/files/note /mnt/files/numbered
+    [[ $(stat -c %u /mnt/files/numbered) = 4321 ]]
+    kfs flush /mnt/files
+    pid=$(kfs status /mnt/files | grep -oP -m1 '\(pid \K\d+')
+    kill -KILL "$(pgrep --parent "$pid")" "$pid"
+    soon test ! -e "/proc/$pid"
+    guide '^Mount' | grep '^added idmap=user'
+    cmp /etc/fstab fstab
+    [[ $(stat -c %a /etc/fstab) = "$(stat -c %a fstab)" ]]
+    setpriv --reuid alice --regid alice --clear-groups grep mine /mnt/files/numbered
+    umount /mnt/files
+
     rm -r /mnt/home carol.kfs
     mount /mnt/files
     soon mountpoint /mnt/files

@@ -1,5 +1,6 @@
-//! The mount options `idmap=user` and `compat32`.
+//! The mount options `idmap=` and `compat32`, and the default of `journal=`.
 
+use super::mount8::in_namespace;
 use crate::{mounted, shared};
 use harness::sh;
 use rustix::fs::{RawDir, StatVfsMountFlags, statvfs};
@@ -22,6 +23,40 @@ fn idmap_user_gives_all_files_to_each_machines_user() {
         mount.unmount().unwrap();
     }
     assert_eq!(sh(plain.path(), "stat -c %u:%g file; cat new", &[]).unwrap(), "7:8\n1001\n1002\n");
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
+fn a_plain_users_mount_gives_her_all_files_and_shows_her_groups() {
+    let script = r#"
+        cd "$SCRATCH"
+        kfs-mount -o "$OPTIONS" "$SOURCE" dir
+        install -d -o 2001 -g 2001 dir/docs
+        install -m 600 -o 2001 -g 2001 /dev/null dir/docs/secret
+        umount dir
+
+        mkdir node home
+        mount -t tmpfs tmpfs node
+        mknod -m 666 node/fuse c 10 229
+        mount --bind node/fuse /dev/fuse
+        cp "$KFS_CONFIG" home/config.toml
+        cp "$(grep -oP 'password_file=\K[^,]*' <<<"$OPTIONS")" home/password
+        cp -L "$PROGRAMS/kfs-mount" home
+        chown -R 65534:65534 home dir
+        chmod 755 .
+        setpriv --reuid 65534 --regid 65534 --groups 2500 env -i HOME="$PWD/home" XDG_RUNTIME_DIR="$PWD/home" bash -euxc '
+            mount() { ~/kfs-mount -o "config=~/config.toml,password_file=~/password,$1" "$0" dir; }
+            mount ""
+            echo more | tee -a dir/docs/secret >dir/docs/new
+            chgrp 2500 dir/docs/new
+            chmod 660 dir/docs/new
+            stat -c %u:%g:%a dir/docs/{secret,new}
+            fusermount3 -u dir
+            mount idmap=none
+            stat -c %u:%g:%a dir/docs/{secret,new}
+            fusermount3 -u dir' "$SOURCE"
+        "#;
+    assert_eq!(in_namespace("traveller", script), "65534:65534:600\n65534:2500:660\n2001:2001:600\n65534:2500:660\n");
 }
 
 #[test]

@@ -32,7 +32,7 @@ impl Fs {
     pub(super) fn shown_gid(&self, owner: Owner) -> u32 {
         let owners = &self.config().owners;
         match owner {
-            Owner::Number(gid) if !owners.every_gid => gid,
+            Owner::Number(gid) if !owners.every_gid || self.config().own_groups.contains(&gid) => gid,
             _ => owners.gid,
         }
     }

@@ -3,13 +3,14 @@
 //! The line is written last, after the mount has worked and its top directory is private.
 
 use super::call;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use kfs_client::connect::SavedLogin;
+use kfs_sys::mountinfo::{self, MountEntry, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::text::{quoted, shown};
-use kfs_sys::{mountinfo, utab};
+use kfs_sys::utab;
 use proto::config::{Options, kafka_table};
 use proto::outln;
-use proto::small_file::{Survives, replace_private};
+use proto::small_file::{Survives, commit, replace_private};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -18,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const FSTAB: &str = "/etc/fstab";
+/// The user's uid may differ on their other machines.
+const IDMAP: &str = "idmap=user,";
 
 pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "only root can mount at boot; repeat the command with sudo");
@@ -25,7 +28,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let owner = adopt_sudo_account()?;
     let found = SavedLogin::find(&Options { user, ..Options::default() })?;
     let (saved, config) = found.context("no login is saved; run `kfs login` with your invitation first")?;
-    // An existing mount or automount is not touched, because it may hang.
+    // This does not access an existing mount or automount, which may hang.
     let mounts = mountinfo::read()?;
     let (dir, mounted) = match mountinfo::resolve(dir, &mounts) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -39,47 +42,80 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let (credential, settings) = (format!("{name}.cred"), format!("{name}.toml"));
     let source = format!("{}@{}", saved.user, config.brokers()?.replace(' ', ""));
     let mut options =
-        format!("_netdev,nosuid,nodev,allow_other,share_dirs,{owner}credential={credential},config={settings}");
+        format!("_netdev,nosuid,nodev,allow_other,share_dirs,{IDMAP}{owner}credential={credential},config={settings}");
     options.extend(extra.map(|extra| format!(",{extra}")));
     let has_systemd = Path::new("/run/systemd/system").is_dir();
     // The machine must boot although Kafka is down.
     let at_boot = format!("{options},{}", if has_systemd { "noauto,x-systemd.automount" } else { "bg" });
-    let mut line = Vec::new();
-    for field in [source.as_ref(), dir.as_os_str(), "kfs".as_ref(), at_boot.as_ref()] {
-        utab::escape(field, &mut line);
-        line.push(b' ');
-    }
-    line.extend(b"0 0");
+    let line = fstab_line(&source, &dir, &at_boot);
+    let line_of_0_1 = fstab_line(&source, &dir, &at_boot.replacen(IDMAP, "", 1));
 
     let mut fstab =
         File::options().read(true).append(true).create(true).open(FSTAB).context("cannot open /etc/fstab")?;
     let table = fs::read(FSTAB)?;
     let existing = table.split(|byte| *byte == b'\n').find(|entry| mountpoint(entry).as_ref() == Some(&dir));
     ensure!(
-        existing.is_none_or(|entry| entry == line),
+        existing.is_none_or(|entry| entry == line || entry == line_of_0_1),
         "{FSTAB} has another line for {}; remove it first",
         shown(&dir)
     );
-    ensure!(existing.is_some() || mounted.is_none(), "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
+    let is_dead = mounted.as_ref().is_some_and(MountEntry::is_kfs) && probe(&dir, PROBE_TIMEOUT)? == ProbeResult::Dead;
+    let is_free = mounted.is_none() || is_dead;
+    ensure!(existing.is_some() || is_free, "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
 
     let text = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
     fs::create_dir_all("/etc/kfs")?;
     for (file, content) in [(&credential, fs::read(saved.credential())?), (&settings, text.into_bytes())] {
         replace_private(file.as_ref(), content, Survives::OldOrNew).with_context(|| format!("cannot write {file}"))?;
     }
-    if existing.is_some() {
+    if let Some(existing) = existing {
+        if existing != line {
+            replace_line(&table, existing, &line).context("cannot write /etc/fstab")?;
+            reload_units(has_systemd)?;
+            outln!("added idmap=user to the line in {FSTAB}; it applies from the next mount")?;
+        }
+        if is_dead {
+            mount(&source, &dir, &options)?;
+        }
         return Ok(outln!("updated {credential} and {settings}; {FSTAB} already mounts {}", shown(&dir))?);
     }
     mount_privately(&source, &dir, &options).inspect_err(|_| drop([&credential, &settings].map(fs::remove_file)))?;
     let separator = if table.is_empty() || table.ends_with(b"\n") { "" } else { "\n" };
     let written = fstab.write_all(&[separator.as_bytes(), &line, b"\n"].concat()).and_then(|()| fstab.sync_all());
     written.context("cannot write /etc/fstab")?;
-    if has_systemd {
-        call(Command::new("systemctl").arg("daemon-reload"))?;
-    }
+    reload_units(has_systemd)?;
     outln!("wrote {credential} and {settings}")?;
     outln!("mounted {}; its mode 700 keeps other local users out", shown(&dir))?;
     Ok(outln!("added to {FSTAB}:\n{}", kfs_sys::text::printable(&line))?)
+}
+
+fn fstab_line(source: &str, dir: &Path, options: &str) -> Vec<u8> {
+    let mut line = Vec::new();
+    for field in [source.as_ref(), dir.as_os_str(), "kfs".as_ref(), options.as_ref()] {
+        utab::escape(field, &mut line);
+        line.push(b' ');
+    }
+    line.extend(b"0 0");
+    line
+}
+
+/// Replaces the file in one step, because the machine may not boot with half of it.
+fn replace_line(table: &[u8], old: &[u8], new: &[u8]) -> std::io::Result<()> {
+    let lines = Vec::from_iter(table.split(|byte| *byte == b'\n').map(|line| if line == old { new } else { line }));
+    let path = fs::canonicalize(FSTAB)?;
+    let permissions = path.metadata()?.permissions();
+    let temporary = path.with_extension("kfs-new");
+    commit(File::create(&temporary)?, &temporary, &path, Survives::New, |file| {
+        file.set_permissions(permissions)?;
+        file.write_all(&lines.join(&b'\n'))
+    })
+}
+
+fn reload_units(has_systemd: bool) -> Result<()> {
+    if has_systemd {
+        call(Command::new("systemctl").arg("daemon-reload"))?;
+    }
+    Ok(())
 }
 
 /// Selects the saved logins of the account that ran sudo, if it has any. Returns the options that make it the owner.
@@ -98,15 +134,16 @@ fn adopt_sudo_account() -> Result<String> {
     Ok(format!("uid={uid},gid={gid},"))
 }
 
-fn mount_privately(source: &str, dir: &Path, options: &str) -> Result<()> {
+fn mount(source: &str, dir: &Path, options: &str) -> Result<()> {
     let mut mount = Command::new("mount");
     mount.env_remove("HOME").args(["-t", "kfs", "-o", options, source]).arg(dir);
     // The mount's daemon would keep a pipe open.
-    ensure!(
-        mount.status().context("cannot run mount")?.success(),
-        "cannot mount {}, so {FSTAB} is unchanged",
-        shown(dir)
-    );
+    ensure!(mount.status().context("cannot run mount")?.success(), "cannot mount {}", shown(dir));
+    Ok(())
+}
+
+fn mount_privately(source: &str, dir: &Path, options: &str) -> Result<()> {
+    mount(source, dir, options).map_err(|error| anyhow!("{error:#}, so {FSTAB} is unchanged"))?;
     if dir.metadata().is_ok_and(|found| found.mode() & 0o077 == 0) {
         return Ok(());
     }

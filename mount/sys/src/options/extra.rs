@@ -19,8 +19,8 @@ pub struct ExtraOptions {
     pub offline_reads: bool,
     /// `bwlimit=`: the rate of file content in each direction.
     pub bwlimit: Rate,
-    /// `idmap=user`: show every file as owned by `uid=` and `gid=`.
-    pub idmap_user: bool,
+    /// `idmap=user` (true) or `idmap=none`: whether `uid=` owns every file. The default is on except for root.
+    pub idmap_user: Option<bool>,
     /// `compat32`: keep numbers within the range of 32-bit programs.
     pub compat32: bool,
     /// `hide_shares`: keep `/Shared` out of the root's listing.
@@ -47,8 +47,8 @@ impl ExtraOptions {
                 let is_valid = |prefix: &str| proto::config::check_prefix(prefix).is_ok();
                 self.prefix = Some(checked("prefix", value, "NAME of up to 200 of A-Z a-z 0-9 . _ -", is_valid)?);
             } else if name == b"idmap" {
-                self.idmap_user =
-                    checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))? == "user";
+                let map = checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))?;
+                self.idmap_user = Some(map == "user");
             } else if name == b"compat32" {
                 self.compat32 = super::flag("compat32", value, true)?;
             } else if name == b"hide_shares" {
@@ -76,7 +76,7 @@ impl ExtraOptions {
                 options.add_one(&option, sloppy)?;
             }
         }
-        if self.idmap_user {
+        if self.idmap_user == Some(true) {
             // Any local user's setuid file would run as the mapped owner.
             options.suid = Some(false);
         }
@@ -91,7 +91,7 @@ impl ExtraOptions {
             ("notify", self.notify.then(String::new)),
             ("offline_reads", self.offline_reads.then(String::new)),
             ("compat32", self.compat32.then(String::new)),
-            ("idmap", self.idmap_user.then(|| "user".to_owned())),
+            ("idmap", self.idmap_user.map(|is_user| if is_user { "user" } else { "none" }.to_owned())),
             ("metrics", self.metrics.map(|address| address.to_string())),
             ("prefix", self.prefix.clone()),
             ("bwlimit", (self.bwlimit != Rate::default()).then(|| self.bwlimit.to_string())),
