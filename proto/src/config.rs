@@ -126,6 +126,8 @@ pub struct MountConfig {
     pub cache_dir_size: u64,
     /// Bytes that the journal may take; 0 switches it off. Default 256 MiB.
     pub journal: u64,
+    /// Whether no setting has chosen `journal`.
+    pub is_default_journal: bool,
     /// How long an unmount waits for unsent changes. Default 60 s.
     pub umount_timeout: Duration,
 }
@@ -360,6 +362,7 @@ impl Options {
                 cache_dir: self.mount.cache_dir,
                 cache_dir_size: self.mount.cache_dir_size.unwrap_or(4096 * MIB),
                 journal: self.mount.journal.unwrap_or(256 * MIB),
+                is_default_journal: self.mount.journal.is_none(),
                 umount_timeout: self.mount.umount_timeout.unwrap_or(Duration::from_secs(60)),
             },
             files,
