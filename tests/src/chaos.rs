@@ -103,7 +103,7 @@ fn plan_round(round: usize, random: &mut Random) -> Vec<Event> {
 
 /// Writes the configuration in two steps, so that programs can read half of it.
 fn configure(cluster: &Cluster, brokers: &MaintainedKafka) -> Result<()> {
-    let mut config = format!("brokers = {:?}\nprefix = {:?}\n[kafka]\n", cluster.broker.bootstrap(), cluster.prefix());
+    let mut config = crate::cluster::config_start(&cluster.broker.bootstrap(), cluster.prefix());
     config.extend(brokers.kafka.client_properties().iter().map(|(key, value)| format!("{key:?} = {value:?}\n")));
     let file = cluster.dir().join("config.toml");
     std::fs::write(&file, &config.as_bytes()[..config.len() / 2])?;

@@ -112,7 +112,7 @@ impl Cluster {
         // systemd requires this mode for XDG_RUNTIME_DIR. The name is short because socket paths are limited to 107
         // bytes.
         std::fs::set_permissions(dir.join("run"), std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
-        let mut config = format!("brokers = {:?}\nprefix = {prefix:?}\n[kafka]\n", broker.bootstrap());
+        let mut config = config_start(&broker.bootstrap(), &prefix);
         for (name, value) in broker.client_properties() {
             config += &format!("{name:?} = {value:?}\n");
         }
@@ -347,6 +347,12 @@ impl Invocation {
         ensure!(finished.stdout.is_empty(), "{command_line} printed {:?} on stdout", finished.text());
         Ok(line)
     }
+}
+
+/// A configuration up to its Kafka properties. It sets the journal's size, because the default depends on the filesystem
+/// of the test's directory.
+pub fn config_start(brokers: &str, prefix: &str) -> String {
+    format!("brokers = {brokers:?}\nprefix = {prefix:?}\n[mount]\njournal = \"256M\"\n[kafka]\n")
 }
 
 /// Extracts a program's one-line error. All other lines must be log lines, or notices of a delay.

@@ -37,7 +37,8 @@ fn new_cluster(login: &str) -> Cluster {
 fn write_config(cluster: &Cluster, name: &str, login: &str) -> PathBuf {
     let (brokers, prefix, file) = (cluster.broker.bootstrap(), cluster.prefix(), cluster.dir().join(name));
     let tls = "'security.protocol' = 'SASL_SSL'\n'ssl.ca.location' = 'ca.pem'";
-    std::fs::write(&file, format!("brokers = {brokers:?}\nprefix = {prefix:?}\n[kafka]\n{tls}\n{login}")).unwrap();
+    let start = harness::cluster::config_start(&brokers, prefix);
+    std::fs::write(&file, format!("{start}{tls}\n{login}")).unwrap();
     file
 }
 
