@@ -4,6 +4,7 @@
 //! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
 //! once it has read the remote directory and mounted it.
 
+mod journal;
 pub(crate) mod owners;
 mod replace;
 
@@ -349,7 +350,8 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
     layer.mount.cache_dir_size = call.options.cache_dir_bytes;
     layer.mount.journal = call.options.journal_bytes();
     layer.mount.umount_timeout = call.options.umount_timeout;
-    let config = kfs_client::connect::load_config_offline(&layer)?;
+    let mut config = kfs_client::connect::load_config_offline(&layer)?;
+    config.mount.journal = journal::size(&config.mount, journal_dir().as_deref());
     let mut login = Login::from_config(&config)?;
     login.kafka = kfs_client::kafka::for_mount(login.kafka, &dir);
     if config.mount.journal > 0 {

@@ -78,6 +78,13 @@ pub fn at<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option<&'a MountEn
     here().find(|mount| !here().any(|other| other.parent == mount.id && other.id != mount.id))
 }
 
+/// The mount that holds `path`, which need not exist yet.
+pub fn holding(path: &Path) -> Option<MountEntry> {
+    let existing = path.ancestors().find_map(|dir| dir.canonicalize().ok())?;
+    let (id, _) = ids_of(&open_mountpoint(&existing).ok()?).ok()?;
+    read().ok()?.into_iter().find(|mount| mount.id == id)
+}
+
 /// Whether anything is mounted on the filesystem of this device.
 pub fn carries_mounts(device: (u32, u32)) -> bool {
     let Ok(mounts) = read() else { return true };

@@ -60,6 +60,48 @@ fn a_plain_users_mount_gives_her_all_files_and_shows_her_groups() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a tmpfs and an overlay")]
+fn without_a_lasting_state_directory_closed_files_need_no_journal() {
+    let script = r#"
+        cd "$SCRATCH"
+        mkdir memory overlay disk
+        mount -t tmpfs tmpfs memory
+        mkdir memory/{lower,upper,work}
+        mount -t overlay -o lowerdir=memory/lower,upperdir=memory/upper,workdir=memory/work overlay overlay
+        truncate -s 64M image
+        mkfs.ext4 -qF image
+        mount -o loop image disk
+        grep -v '^journal' "$KFS_CONFIG" >default.toml
+        mount_with() { XDG_STATE_HOME=$PWD/$1/new kfs-mount -o "$OPTIONS,$2" "$SOURCE" "$DIR"; }
+        has_journal() { find "$1" -name '*.journal' | grep -q .; }
+
+        head -c 3M /dev/urandom >content
+        for state in memory overlay; do
+            mount_with $state config=default.toml
+            if has_journal $state; then exit 1; fi
+            cp content "$DIR/$state"
+            pid=$(kfs status "$DIR" | grep -oP -m1 '\(pid \K\d+')
+            kill -KILL "$(pgrep --parent "$pid")" "$pid"
+            umount -il "$DIR"
+        done
+        mount_with disk config=default.toml
+        has_journal disk
+        cmp content "$DIR/memory"
+        cmp content "$DIR/overlay"
+        umount "$DIR"
+
+        # A size in the options or in the configuration keeps the journal.
+        mount_with memory config=default.toml,journal=8M
+        has_journal memory
+        umount "$DIR"
+        mount_with overlay ""
+        has_journal overlay
+        umount "$DIR"
+        "#;
+    in_namespace("volumeless", script);
+}
+
+#[test]
 fn compat32_keeps_inode_numbers_offsets_and_counts_within_32_bits() {
     let plain = mounted("compat32");
     let mount = shared().mount_with("compat32", "compat32").unwrap();
