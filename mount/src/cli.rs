@@ -34,6 +34,7 @@ mod transfer_flags;
 mod warm;
 mod watch;
 
+use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::with_remote;
 use read::WithAt;
@@ -177,6 +178,7 @@ fn long_help_flag() -> Arg {
 fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
     let words = find::with_long_flags(words);
     let matches = command().try_get_matches_from(&words).map_err(|error| other_tools::explain(error, &words))?;
+    transfer_flags::check_clusters(&words[1..]).map_err(|text| command().error(ErrorKind::ArgumentConflict, text))?;
     failure::choose_format(&matches);
     let args = Args::from_arg_matches(&matches)?;
     let name = match &args.command {

@@ -20,6 +20,7 @@ pub mod bytes_lru;
 pub mod chunk;
 pub mod clock;
 pub mod config;
+pub mod consent;
 mod credential;
 pub mod durability;
 #[doc(hidden)]

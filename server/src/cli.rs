@@ -224,7 +224,7 @@ enum User {
     Remove {
         /// The user's name.
         name: String,
-        /// Do not ask for confirmation on a terminal.
+        /// Do not ask for confirmation. Required without a terminal.
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]

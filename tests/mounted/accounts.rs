@@ -120,10 +120,12 @@ fn a_revoked_device_loses_access_and_keeps_its_unsent_data() {
 }
 
 #[test]
-fn user_remove_asks_on_a_terminal() {
+fn user_remove_needs_consent() {
     let (cluster, user) = (shared(), "confirming");
     cluster.user_add(user).unwrap();
     cluster.kfs(user, &["mkdir", "/a", "/b"]).finish().unwrap();
+    let script = cluster.server_command(&["user", "remove", user]).refused(1).unwrap();
+    assert!(script.contains("was not removed") && script.contains("--yes"), "{script}");
     for (answer, code) in [("\n", 1), ("y\n", 0)] {
         let mut terminal = Command::new("script");
         cluster.set_env(&mut terminal);
@@ -199,7 +201,7 @@ fn revoking_a_device_prints_commands_that_undo_its_actions() {
 }
 
 #[test]
-fn a_history_limit_that_erases_versions_asks_on_a_terminal_and_warns_a_script() {
+fn a_history_limit_that_erases_versions_needs_consent() {
     let cluster = shared();
     cluster.user_add_unprotected("typo").unwrap();
     cluster.kfs("typo", &["put", "-", "/draft"]).input(&"draft".repeat(1000)).finish().unwrap();
@@ -213,7 +215,9 @@ fn a_history_limit_that_erases_versions_asks_on_a_terminal_and_warns_a_script() 
     terminal.args(["-qec", r#"kfs-server user history typo --limit 50 --data "$DATA""#, "/dev/null"]);
     let declined = command::run_with(terminal.env("DATA", cluster.data()), "n\n", COMMAND_BOUND).unwrap();
     assert!(declined.code() == 1 && declined.text().contains("erases up to"), "{declined:?}");
+    let script = cluster.server_command(&["user", "history", "typo", "--limit", "50"]).refused(1).unwrap();
+    assert!(script.contains("--yes"), "{script}");
     assert_eq!(history(&[]).text(), before);
     assert_eq!(history(&["--limit", "50G"]).stderr, "");
-    assert!(history(&["--limit", "50"]).stderr.contains("warning: this erases up to"));
+    assert!(history(&["--limit", "50", "--yes"]).text().contains("(of 50)"));
 }

@@ -151,7 +151,7 @@ fn a_backup_writes_no_key_to_a_disk_that_ignores_modes() {
     let cluster = Cluster::start_with_own_broker(&executable()).unwrap();
     let script = r#"cd "$1"; mkdir disk nas; bindfs --chmod-ignore --perms="$2" disk nas
         trap 'umount nas; rm -r nas disk' EXIT
-        kfs-server backup --data data nas/kfs --keep 1 2>&1 || find disk -type f"#;
+        kfs-server backup --data data nas/kfs --keep 1 --yes 2>&1 || find disk -type f"#;
     let back_up = |mode: &str| cluster.shell(script).arg(cluster.dir()).arg(mode).finish().unwrap().text();
     let (open, private) = (back_up("0755"), back_up("0700"));
     assert!(open.contains("umask=077") && !open.contains("disk/kfs/"), "{open}");

@@ -38,8 +38,9 @@ test_targets() {
     k get -rT --exclude app --exclude lib/cache /t/x down
     same "$(names down)" 'a.csv main p/q/a.csv'
 
-    terminal n 'Replace the remote /a.csv with b.csv' put b.csv a.csv
+    terminal n 'replaces the remote /a.csv with b.csv' put b.csv a.csv
     terminal n 'looks like an address' put a.csv alice@localhost:9092:
+    fails 'add -T' k put b.csv a.csv
     terminal y 'uploaded 1 file, 6 B' put a.csv b.csv
     same "$(k ls / | xargs) $(k get /a.csv /b.csv - | xargs)" 'a.csv b.csv t a.csv a.csv'
 }

@@ -59,7 +59,7 @@ change_history() {
     anna restore /docs --at early
     test "$(anna get /gone -) $(anna get /docs/report -)" = 'gone first'
     anna get /docs/photo photo
-    anna snapshot delete early
+    anna snapshot delete early --yes
     anna history purge --yes
     anna get /docs/photo - | cmp photo -
     test "$(anna get --at middle /docs/report -)" = second
@@ -266,7 +266,7 @@ share_pins() {
 
 fingerprints() {
     (umask 077; echo "$PASSWORD" >password)
-    reset() { server user passwd "$1" --password-file password --recovery recovery.key --data data; }
+    reset() { server user passwd "$1" --yes --password-file password --recovery recovery.key --data data; }
     # with_other_record FILE 'USER KIND' COMMAND...
     with_other_record() {
         local status=0

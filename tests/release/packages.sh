@@ -54,7 +54,7 @@ mount /mnt/files
 cp -a "$TESTS" /mnt/files/tree
 umount /mnt/files
 test ! -e /etc/systemd/system/timers.target.wants/kfs-backup.timer
-KEEP=1 "${as_server[@]}" sh -c "$(sed -n 's/^ExecStart=//p' /usr/lib/systemd/system/kfs-backup.service)"
+KEEP=1 OPTIONS=--yes "${as_server[@]}" sh -c "$(sed -n 's/^ExecStart=//p' /usr/lib/systemd/system/kfs-backup.service)"
 kfs-server restore /var/backups/kfs-server/* --check
 stop_server
 

@@ -4,6 +4,7 @@ use crate::remote::is_connection_failure;
 use anyhow::{Error, Result};
 use futures_util::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget};
+use proto::consent::NoConsent;
 use proto::print::PrintError;
 use std::cell::{Cell, RefCell};
 
@@ -16,10 +17,10 @@ pub trait Reporter: Send + Sync {
         self.notice(format!("{error:#}"));
     }
 
-    /// Announces a loss that the user may not expect. Returns false if the user declines it.
-    fn confirm(&self, loss: String) -> BoxFuture<'_, Result<bool>> {
-        self.notice(format!("warning: {loss}"));
-        Box::pin(std::future::ready(Ok(true)))
+    /// Fails unless the user consents to a loss. The arguments are those of [`proto::consent::require`].
+    fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, Result<()>> {
+        let refusal = NoConsent::Unanswered { effect, remedy: remedy.to_owned() };
+        Box::pin(std::future::ready(Err(refusal.into())))
     }
 
     /// A counter that the engine advances, and drops when the work ends.

@@ -4,9 +4,9 @@ use super::failure::Usage;
 use anyhow::{Context, Result, ensure};
 use kfs_engines::transfer::Filter;
 use kfs_engines::transfer::exclude::Pattern;
+use kfs_sys::rate::parse_size_with_unit;
 use kfs_sys::text::shown;
 use proto::Time;
-use proto::config::parse_size;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -25,11 +25,11 @@ pub(super) struct FilterFlags {
     /// Read patterns for --exclude from FILE, one per line. `-` is standard input.
     #[arg(long, help_heading = HEADING, value_name = "FILE")]
     pub exclude_from: Vec<PathBuf>,
-    /// Take only files of at least this size, such as 100K or 2G.
-    #[arg(long, help_heading = HEADING, value_name = "SIZE", value_parser = parse_size)]
+    /// Take only files of at least this size, such as 100B, 100K or 1.5G.
+    #[arg(long, help_heading = HEADING, value_name = "SIZE", value_parser = parse_size_with_unit)]
     min_size: Option<u64>,
     /// Take only files of at most this size.
-    #[arg(long, help_heading = HEADING, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, help_heading = HEADING, value_name = "SIZE", value_parser = parse_size_with_unit)]
     max_size: Option<u64>,
     /// Take only files that were last modified at least this long ago, such as 30s, 5m or 7d.
     #[arg(long, help_heading = HEADING, value_name = "TIME", value_parser = humantime::parse_duration)]

@@ -1,6 +1,6 @@
 //! `kfs share`, `unshare`, `leave`, `rekey` and `shares`.
 
-use super::terminal::{Terminal, ask};
+use super::terminal::Terminal;
 use super::{connection, displaced};
 use crate::location::Location;
 use crate::program::journal_dir;
@@ -17,7 +17,6 @@ use proto::{Name, NamespaceId, outln};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 
 #[derive(clap::Subcommand)]
@@ -31,6 +30,9 @@ pub(super) enum Command {
         /// Delete the share itself, with its history. It must be empty or unfinished.
         #[arg(long, conflicts_with = "member")]
         delete: bool,
+        /// With --delete, confirm that your snapshots lose the share's files.
+        #[arg(short, long)]
+        yes: bool,
         /// The shared folder.
         path: OsString,
         /// The member to remove.
@@ -86,6 +88,9 @@ pub(super) struct ShareArgs {
     /// Replace a share's files with those of the private directory PATH, which has taken that share's place.
     #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary", "accept", "fingerprint"])]
     adopt: bool,
+    /// Confirm that a directory in a share's place deletes the share's files that it lacks.
+    #[arg(short, long)]
+    yes: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
     #[arg(long)]
     name: Option<OsString>,
@@ -118,16 +123,16 @@ pub(super) fn run(command: Command) -> Result<()> {
                 show_key(home, share.namespace).await
             })
         }
-        Command::Share(ShareArgs { access, path, adopt: true, .. }) => {
+        Command::Share(ShareArgs { access, path, adopt: true, yes, .. }) => {
             connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                let share = members::adopt(home, &paths[0], &Terminal::default().asking(false)).await?;
+                let share = members::adopt(home, &paths[0], &Terminal::default().with_yes(yes)).await?;
                 Ok(outln!("{} is shared as {}", kfs_sys::text::shown(&paths[0]), path_of(&share))?)
             })
         }
         Command::Share(args) => share(args),
-        Command::Unshare { access, path, member, delete: _ } => {
+        Command::Unshare { access, path, member, yes, delete: _ } => {
             connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                unshare(home, &paths[0], member).await
+                unshare(home, &paths[0], member, yes).await
             })
         }
         Command::Leave { access, path } => {
@@ -151,7 +156,7 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, .. }: ShareArgs) -> Result<()> {
+fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, yes, .. }: ShareArgs) -> Result<()> {
     let role = if rw { Role::Writer } else { Role::Reader };
     let name = name.map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
     let state_dir = journal_dir().context("no directory for known keys; set XDG_STATE_HOME or HOME")?;
@@ -163,7 +168,7 @@ fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, .. }
             let (path, fingerprint) = (path_of(&share), key.fingerprint());
             return Ok(outln!("{} (key {fingerprint}) now owns {path}; you remain a member", key.name)?);
         }
-        let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default().asking(false)).await?;
+        let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default().with_yes(yes)).await?;
         outln!("shared {} with {} ({role}, key {})", path_of(&share), grant.member, key.fingerprint())?;
         show_key(home, share.namespace).await
     })
@@ -181,10 +186,9 @@ async fn show_key(home: &Tree, share: NamespaceId) -> Result<()> {
     Ok(())
 }
 
-async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>) -> Result<()> {
+async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>, has_yes: bool) -> Result<()> {
     let Some(member) = member else {
-        let confirm = async || if std::io::stdin().is_terminal() { ask("Delete the share?").await } else { Ok(true) };
-        let share = members::delete_share(home, path, confirm, &Terminal::default()).await?;
+        let share = members::delete_share(home, path, &Terminal::default().with_yes(has_yes)).await?;
         return Ok(outln!("deleted {}", path_of(&share))?);
     };
     let share = members::revoke(home, path, member.clone()).await?;

@@ -1,13 +1,13 @@
-//! Shows the engines' notices and progress on stderr.
+//! Shows the engines' notices and progress on stderr, and asks for consent.
 
 use futures_util::future::BoxFuture;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use kfs_engines::report::{Reporter, Work};
 use kfs_engines::transfer::{Action, Change};
 use kfs_sys::text::shown;
+use proto::consent;
 use proto::mutex::lock;
 use proto::print::PrintError;
-use std::io::{IsTerminal, stderr, stdin};
 use std::sync::Mutex;
 
 #[derive(Default)]
@@ -15,18 +15,9 @@ pub(super) struct Terminal {
     /// Hidden unless stderr is a terminal.
     bars: MultiProgress,
     hides_progress: bool,
-    consent: Consent,
+    has_yes: bool,
     /// A failure to print a change. The command continues without its output.
     unprinted: Mutex<Option<PrintError>>,
-}
-
-/// What happens before a loss that the user may not expect.
-#[derive(Clone, Copy, Default)]
-enum Consent {
-    Ask,
-    #[default]
-    Warn,
-    Given,
 }
 
 impl Terminal {
@@ -34,14 +25,9 @@ impl Terminal {
         Terminal { hides_progress, ..Terminal::default() }
     }
 
-    /// Asks before a loss if it can, unless the user has given `--yes`.
-    pub fn asking(self, has_yes: bool) -> Terminal {
-        let consent = match can_ask() {
-            _ if has_yes => Consent::Given,
-            true => Consent::Ask,
-            false => Consent::Warn,
-        };
-        Terminal { consent, ..self }
+    /// With `--yes`, every loss has the user's consent.
+    pub fn with_yes(self, has_yes: bool) -> Terminal {
+        Terminal { has_yes, ..self }
     }
 
     /// Prints the line of `-v` and `--dry-run` on stdout, above the progress bars.
@@ -69,15 +55,11 @@ impl Reporter for Terminal {
         self.bars.suspend(|| super::failure::print(error));
     }
 
-    fn confirm(&self, loss: String) -> BoxFuture<'_, anyhow::Result<bool>> {
-        Box::pin(async move {
-            match self.consent {
-                Consent::Ask => return ask(&format!("kfs: {loss}\nContinue?")).await,
-                Consent::Warn => self.notice(format!("warning: {loss}")),
-                Consent::Given => {}
-            }
-            Ok(true)
-        })
+    fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, anyhow::Result<()>> {
+        let (has_yes, remedy) = (self.has_yes, remedy.to_owned());
+        // The session must stay alive while the user thinks.
+        let require = move || consent::require(has_yes, &effect, &remedy);
+        Box::pin(async move { Ok(tokio::task::spawn_blocking(require).await??) })
     }
 
     fn progress(&self, work: Work) -> ProgressBar {
@@ -93,17 +75,4 @@ impl Reporter for Terminal {
         let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {counts}")).expect("a valid template");
         self.bars.add(work.counter().with_style(style).with_message(message))
     }
-}
-
-/// Whether a user can see and answer a question. Reading would stop a background job, such as one under `timeout`.
-fn can_ask() -> bool {
-    // SAFETY: the calls take no pointer.
-    let is_foreground = unsafe { libc::tcgetpgrp(libc::STDIN_FILENO) == libc::getpgrp() };
-    stdin().is_terminal() && stderr().is_terminal() && is_foreground
-}
-
-pub(super) async fn ask(question: &str) -> anyhow::Result<bool> {
-    proto::errln!("{question} [y/N]");
-    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
-    Ok(matches!(answer.unwrap_or_default().trim(), "y" | "Y" | "yes"))
 }

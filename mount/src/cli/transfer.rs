@@ -3,20 +3,20 @@
 use super::connection::{check_paths, with_uploads};
 use super::failure::Usage;
 use super::own_files;
-use super::terminal::{Terminal, ask};
+use super::terminal::Terminal;
 use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::spelling::{Intent, explain_missing};
 use crate::location::{from_root, looks_local};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kfs_client::connect::{Access, load_config};
 use kfs_engines::remote::{Remote, Tree, means_directory};
+use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Uploaders, is_standard_input};
 use kfs_sys::text::shown;
 use proto::config::Config;
 use proto::message::FileKind;
 use std::ffi::{OsStr, OsString};
-use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, absolute};
 
 const ONE_PATH: Usage = Usage("the source or the target is missing; name both");
@@ -57,11 +57,11 @@ pub(super) struct GetArgs {
 pub(super) struct Flags {
     #[command(flatten)]
     pub copy: CopyFlags,
-    /// Skip files whose content equals the target's. A newer target is replaced too, unless you add --keep-newer.
+    /// Skip files whose content equals the target's. Replacing a newer target needs consent; see --keep-newer.
     #[arg(short, long)]
     update: bool,
     /// Transfer at most RATE bytes of content per second, such as 500K or 2M.
-    #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true)]
+    #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true, value_parser = Rate::parse_flag)]
     bwlimit: Rate,
 }
 
@@ -83,12 +83,11 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     let config = load_config(&args.access.options())?.for_upload(args.flags.certain_upload_bytes(sources));
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
-    let may_ask = stdin().is_terminal() && stderr().is_terminal() && !args.flags.copy.dry_run && !args.flags.copy.yes;
     let moving = args.moves.then_some(args);
     with_uploads(&config, async |home, uploaders| {
         check_paths(home, &[to.into()], if is_source { Intent::Create } else { Intent::Change }).await?;
-        if (may_ask || args.moves) && !is_source && args.flags.copy.target() == TargetMode::Auto {
-            confirm_target(home, sources, to, may_ask).await?;
+        if !args.flags.copy.dry_run && !is_source && args.flags.copy.target() == TargetMode::Auto {
+            confirm_target(home, sources, to, args.flags.copy.yes).await?;
         }
         upload(home, uploaders, &args.flags, sources, to, moving, &config)
             .await
@@ -158,8 +157,8 @@ pub(super) fn looks_like_address(path: &OsStr) -> bool {
     path.to_string_lossy().split('/').next().is_some_and(is_address)
 }
 
-/// Asks, or else refuses, if the target looks like scp's address, or like the last match of a local glob.
-async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, may_ask: bool) -> Result<()> {
+/// Needs consent if the target looks like scp's address, or like the last match of a local glob.
+async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, has_yes: bool) -> Result<()> {
     let local = Path::new(to);
     let is_like = |source: &Path| {
         (!means_directory(to) || means_directory(source.as_os_str()))
@@ -178,12 +177,15 @@ async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, may_ask: 
     };
     let action = match home.open(to).await {
         Ok(entry) if entry.attr.kind == FileKind::Dir => return Ok(()),
-        Ok(_) => "Replace",
-        Err(_) => "Create",
+        Ok(_) => "replaces",
+        Err(_) => "creates",
     };
-    ensure!(may_ask, "the target {} {doubt}; {advice}, or confirm it with -T", shown(to));
     let (remote, source) = (shown(from_root(to)), shown(&sources[0]));
-    let question = format!("The target {} {doubt}. {action} the remote {remote} with {source}?", shown(to));
-    ensure!(ask(&question).await?, "nothing was uploaded; {advice}");
-    Ok(())
+    let effect =
+        format!("the target {} {doubt} ({advice}). This {action} the remote {remote} with {source}", shown(to));
+    Terminal::default()
+        .with_yes(has_yes)
+        .confirm(effect, "add -T to confirm that")
+        .await
+        .context("nothing was uploaded")
 }

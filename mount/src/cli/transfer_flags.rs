@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// In rsync and rclone, `-n` is a dry run.
-const NOT_A_PREVIEW: &str = "-n keeps existing files and is no preview, so --delete will delete; --dry-run previews";
+const NOT_A_PREVIEW: &str = "-n keeps existing files and is no preview, so --delete will delete";
 
 /// The command that has the flags.
 #[derive(Clone, Copy)]
@@ -66,7 +66,7 @@ pub(super) struct CopyFlags {
     /// If --delete would remove more than N files, remove none and fail.
     #[arg(long, value_name = "N", requires = "delete")]
     max_delete: Option<u64>,
-    /// Do not ask or warn before a large deletion, or before a newer local file is replaced.
+    /// Confirm a large deletion, -n with --delete, and that -u replaces newer files.
     #[arg(short, long)]
     pub yes: bool,
     /// Print what would be copied or deleted, and change nothing.
@@ -134,9 +134,10 @@ impl CopyFlags {
         let list = self.read_list()?;
         let mut filter = self.filter.read()?;
         filter.max_mtime.take_if(|_| matches!(transfer, Transfer::Move(_)));
-        let terminal = Terminal::new(self.quiet).asking(self.yes);
+        let terminal = Terminal::new(self.quiet).with_yes(self.yes);
         if self.no_clobber && self.delete && !self.dry_run {
-            ensure!(terminal.confirm(NOT_A_PREVIEW.to_owned()).await?, "nothing was changed");
+            let remedy = "use --dry-run for a preview, or add --yes";
+            terminal.confirm(NOT_A_PREVIEW.to_owned(), remedy).await.context("nothing was changed")?;
         }
         let print = |change: Change<'_>| terminal.print_change(change);
         let totals = Totals::default();
@@ -190,6 +191,22 @@ impl CopyFlags {
             .map(|file| read(file).with_context(|| format!("cannot read the list {}", shown(file))))
             .transpose()
     }
+}
+
+/// Refuses a cluster of flags in which a user of rsync means `-t` to keep times. `words` start with the command's name.
+pub(super) fn check_clusters(words: &[OsString]) -> Result<(), String> {
+    let Some((command, args)) = words.split_first() else { return Ok(()) };
+    let is_misread = |cluster: &&str| match cluster.split_once('t') {
+        _ if !cluster.chars().all(|c| c.is_ascii_alphanumeric()) => false,
+        // Only in `cp` does the target of `-rt A B` usually exist as a source, so that it would be copied backwards.
+        Some((before, "")) => !before.is_empty() && command == "cp",
+        Some(_) => command == "put" || command == "get" || command == "cp",
+        None => false,
+    };
+    let mut clusters = args.iter().take_while(|arg| *arg != "--").filter_map(|arg| arg.to_str()?.strip_prefix('-'));
+    clusters.find(is_misread).map_or(Ok(()), |cluster| {
+        Err(format!("'-{cluster}' is ambiguous. Use -p to keep times, or write -t DIR apart from other flags."))
+    })
 }
 
 impl Transfer<'_> {

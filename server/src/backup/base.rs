@@ -43,6 +43,17 @@ impl Base {
         Base { verified_within: Some(runs), ..self }
     }
 
+    /// Chooses between the newest backup of a series and the `seed` that the command names. Starting from an older
+    /// seed again would bring back the damaged packs that the series has replaced.
+    pub fn or_seed(self, mut seed: Base) -> Base {
+        if self.manifest.damage.is_none() && self.manifest.time >= seed.manifest.time {
+            return self;
+        }
+        // The series counts the turns.
+        seed.manifest.run = self.manifest.run;
+        seed
+    }
+
     pub(super) fn next_run(&self) -> u64 {
         self.manifest.run.wrapping_add(1)
     }

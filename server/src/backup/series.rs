@@ -23,6 +23,8 @@ pub(crate) struct Series {
     keep: NonZeroUsize,
     /// The locked directory.
     handle: File,
+    /// The previous run has left an intact backup without naming it, and so without pruning.
+    has_recovered: bool,
 }
 
 impl Series {
@@ -36,12 +38,14 @@ impl Series {
         // NFS cannot lock a directory. The backup's own lock still keeps two writers apart.
         let is_busy = matches!(handle.try_lock(), Err(fs::TryLockError::WouldBlock));
         ensure!(!is_busy, "another backup is writing to {dir:?}");
-        let series = Series { dir: dir.to_owned(), cluster, keep, handle };
+        let mut series = Series { dir: dir.to_owned(), cluster, keep, handle, has_recovered: false };
         series.report_foreign_owners()?;
         series.delete_expired()?;
         if series.incomplete().join(manifest::FILE).exists() {
             remove_working_files(&series.incomplete())?;
-            series.publish(&Manifest::parse(&series.incomplete())?)?;
+            let manifest = Manifest::parse(&series.incomplete())?;
+            series.publish(&manifest)?;
+            series.has_recovered = manifest.damage.is_none();
         }
         Ok(series)
     }
@@ -63,10 +67,11 @@ impl Series {
         Ok(backups)
     }
 
-    /// The number of backups of a cluster without damage.
-    pub fn count_intact(&self) -> Result<usize> {
+    /// The number of intact backups that earlier runs meant to keep.
+    pub fn count_retained(&self) -> Result<usize> {
         let is_intact = |path: &PathBuf| Manifest::parse(path).is_ok_and(|manifest| manifest.damage.is_none());
-        Ok(self.newest_first()?.into_iter().filter(is_intact).count())
+        let intact = self.newest_first()?.into_iter().filter(is_intact).count();
+        Ok(intact.saturating_sub(usize::from(self.has_recovered)))
     }
 
     /// Gives the finished backup its name.
@@ -165,6 +170,7 @@ mod tests {
         }
         let (series, dated) = (open().unwrap(), |second: u32| path(&format!("series/19700101T00000{second}Z")));
         assert!(open().is_err_and(|error| error.to_string().contains("another backup")));
+        assert_eq!(series.count_retained().unwrap(), 2, "an interrupted run is no lower --keep");
         fs::create_dir(dated(2)).unwrap();
         assert_eq!(series.prune(Some(&dated(1))).unwrap(), [dated(5)]);
         assert_eq!(Vec::from_iter((0..9).filter(|second| dated(*second).exists())), [0, 1, 2, 6, 8]);

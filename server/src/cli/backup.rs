@@ -1,6 +1,5 @@
 //! `kfs-server backup` and `restore`, and the first start of a restored server.
 
-use super::remove::confirm_erasure;
 use super::{Cluster, Setting, start, topics};
 use crate::backup::Backup;
 use crate::backup::base::Base;
@@ -16,6 +15,7 @@ use crate::s3::{BucketUrl, Environment, Location};
 use crate::{NewLog, data};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::HumanBytes;
+use proto::consent::{self, ADD_YES};
 use proto::keys::KeyPair;
 use proto::log::Topic;
 use proto::log::kafka::KafkaLog;
@@ -38,7 +38,7 @@ pub(super) struct BackupArgs {
     /// Then delete all but the last N.
     #[arg(long, value_name = "N", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
-    /// Do not ask on a terminal before a lower --keep deletes backups.
+    /// With --keep, confirm that DEST is on a server's disk, or that a lower N deletes backups.
     #[arg(short, long)]
     yes: bool,
     /// Read all content that the earlier backup has, and transfer damaged parts again.
@@ -120,19 +120,20 @@ pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status,
     let base = from.as_ref().map(open_base).transpose()?;
     // Check only a real data directory. One with just a copy of the keys may hold the backups too.
     if setting.data.join("state").exists() {
-        match ensure_outside(dest, &setting.data, "data directory") {
-            // Scripts for earlier releases may stage a backup there.
-            Err(error) if from.is_none() && keep.is_none() => errln!("kfs-server: warning: {error}"),
-            result => result?,
-        }
+        ensure_outside(dest, &setting.data, "data directory")?;
     }
     if let Some(from) = from {
         ensure_outside(dest, from, "backup")?;
     }
     let Some(keep) = *keep else { return report(dest, &write_backup(dest, base, &setting)?, *damaged_status) };
 
+    // If the backup disk is not mounted, a nightly job would otherwise succeed on the wrong one.
+    if TargetDisk::of(dest, Some(&setting.data)).is_shared() {
+        consent::require(*yes, &on_servers_disk(dest), "mount another disk there, or add --yes")
+            .context("no backup was made")?;
+    }
     let series = Series::open(dest, identity.clone(), keep)?;
-    confirm_lower_keep(series.count_intact()?, keep, *yes)?;
+    confirm_lower_keep(series.count_retained()?, keep, *yes)?;
     let prune = |latest: Option<&Path>| -> Result<()> {
         for path in series.prune(latest)? {
             errln!("deleted the old backup {path:?}");
@@ -144,7 +145,11 @@ pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status,
         prune(None)?;
     }
     let newest = series.newest_first()?.first().map(open_base).transpose()?;
-    let manifest = write_backup(&series.incomplete(), base.or(newest), &setting)?;
+    let base = match (newest, base) {
+        (Some(newest), Some(seed)) => Some(newest.or_seed(seed)),
+        (newest, seed) => newest.or(seed),
+    };
+    let manifest = write_backup(&series.incomplete(), base, &setting)?;
     let dest = series.publish(&manifest)?;
     prune(Some(&dest))?;
     report(&dest, &manifest, *damaged_status)
@@ -162,7 +167,12 @@ fn confirm_lower_keep(existing: usize, keep: NonZeroUsize, yes: bool) -> Result<
     if existing <= keep.get() {
         return Ok(());
     }
-    confirm_erasure(&format!("deletes up to {} of the {existing} intact backups", existing + 1 - keep.get()), yes)
+    let effect = format!("this deletes up to {} of the {existing} intact backups", existing + 1 - keep.get());
+    consent::require(yes, &effect, ADD_YES).context("no backup was made")
+}
+
+fn on_servers_disk(dest: &Path) -> String {
+    format!("{dest:?} is on a server's disk, so one failure destroys both")
 }
 
 fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
@@ -186,7 +196,7 @@ fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Ma
     let backup = Backup::open(dest, &setting.data, setting.key_file.as_deref(), log)?;
     let disk = TargetDisk::of(dest, Some(&setting.data));
     if disk.is_shared() {
-        errln!("kfs-server: warning: {dest:?} is on a server's disk, so one failure destroys both; use another disk");
+        errln!("kfs-server: warning: {}; use another disk", on_servers_disk(dest));
         note_backup(
             &setting.data,
             if dest.ends_with(series::INCOMPLETE) { dest.parent().unwrap_or(dest) } else { dest },
@@ -271,9 +281,7 @@ fn restore_directory(args: &RestoreArgs, progress: &Progress) -> Result<(HumanBy
     }
     let bytes = match &args.data {
         Some(data) => {
-            if let Err(error) = ensure_outside(data, source, "backup") {
-                errln!("kfs-server: warning: {error}");
-            }
+            ensure_outside(data, source, "backup")?;
             Restore { data, objects: objects.as_ref(), progress }.copy_backup(source, &manifest, args.anyway)?
         }
         None => manifest.verify(source, progress).map(|()| manifest.bytes())?,

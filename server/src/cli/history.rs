@@ -1,11 +1,11 @@
 //! `kfs-server user history`.
 
-use super::remove::confirm_erasure;
 use super::{Cluster, connected, quota};
 use anyhow::Context;
 use indicatif::BinaryBytes;
 use kfs_machine::{HistoryLimit, PolicyChange};
 use proto::config::parse_size;
+use proto::consent::{self, ADD_YES};
 use proto::message::{HistoryPressure, HistoryUsage, UserName};
 use proto::outln;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub struct HistoryArgs {
     /// Let no client erase history younger than this, such as 7d; `none` ends the protection.
     #[arg(long, value_name = "DURATION", value_parser = protect_ms)]
     protect: Option<u64>,
-    /// Do not ask on a terminal before history is erased.
+    /// Confirm that the change may erase history.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -40,7 +40,8 @@ pub fn run(args: &HistoryArgs) -> anyhow::Result<()> {
             let all = BinaryBytes(usage.status.unwrap_or_default().owner_bytes);
             // Whole versions expire, so the loss can far exceed the excess.
             let excess = BinaryBytes(bytes);
-            confirm_erasure(&format!("erases up to all {all} of {name}'s history, to remove {excess}"), args.yes)?;
+            let effect = format!("this erases up to all {all} of {name}'s history, to remove {excess}");
+            consent::require(args.yes, &effect, ADD_YES).context("nothing was changed")?;
         }
         usage = connected(&setting, async |mut admin| admin.user_history(&name, change).await.with_context(failure))?;
     }

@@ -1,26 +1,27 @@
-//! `kfs-server user remove`, which asks for confirmation on a terminal and names the shares that it keeps.
+//! `kfs-server user remove`, which needs consent and names the shares that it keeps.
 
 use super::shares::describe;
 use super::{Cluster, connected};
 use crate::admin::Admin;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
+use proto::consent::{self, ADD_YES};
 use proto::message::{Usage, UserName};
 use proto::{errln, outln};
-use std::io::{BufRead, IsTerminal, Read, Write, stderr, stdin};
 
 pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
     let (name, setting) = (UserName::new(name)?, cluster.setting()?);
-    if !yes && is_interactive() {
+    if !yes {
         let (usage, shares) = connected(&setting, async |mut admin| {
             Ok((admin.usage(&name).await?.1, share_notes(&mut admin, &name).await?))
         })?;
         // The root directory is not one of the user's files.
         let (files, bytes) = (usage.inodes.saturating_sub(1), usage.bytes);
-        let question = format!(
-            "{name} has {files} files and directories with {bytes} bytes, including shared folders.\n\
-             The user's own files and their earlier versions will be lost for good.{shares}\nRemove {name}?"
+        let effect = format!(
+            "{name} has {files} files and directories with {bytes} bytes, including shared folders. The user's own \
+             files and their earlier versions will be lost for good{}",
+            shares.replacen('\n', ".\n", 1).trim_end_matches('.')
         );
-        ensure!(confirm(&question)?, "cancelled; {name} was not removed");
+        consent::require(yes, &effect, ADD_YES).with_context(|| format!("{name} was not removed"))?;
     }
     let shares = connected(&setting, async |mut admin| {
         let shares = share_notes(&mut admin, &name).await?;
@@ -33,27 +34,6 @@ pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
         Ok(shares)
     })?;
     Ok(outln!("removed the user {name}; a new user of that name begins with no files{shares}")?)
-}
-
-/// Asks on a terminal whether the command may do `what`. A script gets a warning instead.
-pub(super) fn confirm_erasure(what: &str, yes: bool) -> Result<()> {
-    if yes || !is_interactive() {
-        errln!("kfs-server: warning: this {what}");
-        return Ok(());
-    }
-    ensure!(confirm(&format!("This {what}. Continue?"))?, "cancelled; nothing was changed");
-    Ok(())
-}
-
-pub(super) fn is_interactive() -> bool {
-    stdin().is_terminal() && stderr().is_terminal()
-}
-
-pub(super) fn confirm(question: &str) -> Result<bool> {
-    write!(stderr(), "{question} [y/N] ")?;
-    let mut answer = String::new();
-    stdin().lock().take(4096).read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 /// Further lines that say what a removal does to the user's shares.

@@ -2,12 +2,12 @@
 //!
 //! Only the server says which shares a user has received, so the administrator sees the list first, and can limit it.
 
-use super::remove::{confirm, is_interactive};
 use super::shares::{describe, has_path, path_of};
 use super::{Setting, connected};
 use crate::admin::Admin;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kfs_machine::ShareSummary;
+use proto::consent::{self, NoConsent};
 use proto::errln;
 use proto::keys::KeyPair;
 use proto::message::UserName;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(clap::Args)]
 pub(super) struct Choice {
-    /// Do not ask before giving the user the keys of received shares again.
+    /// Give the user the keys of all received shares again.
     #[arg(short, long)]
     yes: bool,
     /// Give the user the keys of only this received share, named by its path or its key's fingerprint. Repeatable.
@@ -55,15 +55,22 @@ pub(super) fn choose(
         );
     }
     let is_limited = choice.no_shares || !choice.shares.is_empty();
-    let must_ask = !is_limited && !choice.yes && !received.is_empty() && is_interactive();
-    let question = format!("The password is reset either way. Give {user} the keys to all files of these shares?");
-    let gets_all = if must_ask { confirm(&question)? } else { !is_limited };
+    let gets_all = !is_limited && !received.is_empty() && confirm_all(user, choice.yes)?;
     let (chosen, omitted): (Vec<_>, Vec<_>) =
         received.into_iter().partition(|it| gets_all || choice.shares.iter().any(|name| it.is_named(name)));
     for Renewal { share, .. } in omitted {
         errln!("kfs-server: {user} cannot open {} until you run `kfs-server share transfer` for it", path_of(&share));
     }
     Ok(chosen)
+}
+
+/// After a no on the terminal, the password is reset without the shares.
+fn confirm_all(user: &UserName, has_yes: bool) -> Result<bool> {
+    let effect = format!("this gives {user} the keys to all files of these shares");
+    match consent::require(has_yes, &effect, "add --yes, --share or --no-shares") {
+        Err(NoConsent::Declined) => Ok(false),
+        answer => answer.map(|()| true).context("the password was not reset"),
+    }
 }
 
 pub(super) async fn renew(admin: &mut Admin, renewals: &[Renewal], new: &KeyPair, recovery: &KeyPair) {

@@ -1,9 +1,9 @@
 //! The flags that schedule restore points.
 
 use super::Setting;
-use super::remove::{confirm_erasure, is_interactive};
 use crate::restore_points::{Schedule, Scheduler};
 use anyhow::Result;
+use proto::consent::{self, ADD_YES};
 use std::time::Duration;
 
 #[derive(clap::Args)]
@@ -29,13 +29,11 @@ impl ScheduleArgs {
         let schedule = Schedule { interval, count: count.into() };
         let scheduler = Scheduler::open(schedule, &setting.data, setting.key_file.as_deref())?;
         // A service must not wait for the bucket. It logs the number instead.
-        if is_interactive()
+        if consent::can_ask()
             && let Some(stored) = scheduler.stored_points().filter(|stored| *stored > schedule.count)
         {
-            confirm_erasure(
-                &format!("deletes up to {} of the {stored} restore points", stored - schedule.count),
-                self.yes,
-            )?;
+            let effect = format!("this deletes up to {} of the {stored} restore points", stored - schedule.count);
+            consent::require(self.yes, &effect, ADD_YES)?;
         }
         Ok(Some(scheduler))
     }

@@ -1,10 +1,10 @@
 //! `kfs-server share list`, `transfer` and `delete`.
 
-use super::remove::{confirm_erasure, is_interactive};
 use super::{Cluster, Setting, connected};
 use crate::admin::Admin;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use kfs_machine::ShareSummary;
+use proto::consent::{self, ADD_YES};
 use proto::keys::KeyPair;
 use proto::message::UserName;
 use proto::outln;
@@ -111,9 +111,8 @@ fn to_json(share: &ShareSummary) -> serde_json::Value {
 
 fn delete(setting: &Setting, wanted: &Path, yes: bool) -> Result<()> {
     let share = connected(setting, async |mut admin| find(&mut admin, wanted).await)?;
-    let warning = format!("permanently deletes {} and its history", describe(&share));
-    ensure!(yes || is_interactive(), "this {warning}; confirm with --yes");
-    confirm_erasure(&warning, yes)?;
+    let effect = format!("this permanently deletes {} and its history", describe(&share));
+    consent::require(yes, &effect, ADD_YES).context("nothing was deleted")?;
     connected(setting, async |mut admin| admin.delete_share(share.namespace).await)?;
     Ok(outln!("deleted {}", path_of(&share))?)
 }

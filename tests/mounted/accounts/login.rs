@@ -36,7 +36,7 @@ fn a_removed_user_is_unknown() {
     let cluster = shared();
     cluster.user_add("leaving").unwrap();
     cluster.mount("leaving").unwrap().unmount().unwrap();
-    cluster.server_command(&["user", "remove", "leaving"]).finish().unwrap();
+    cluster.server_command(&["user", "remove", "leaving", "--yes"]).finish().unwrap();
     let removed = refused(cluster, "leaving", &Cluster::password("leaving"));
     let unknown = refused(cluster, "never-there", "x");
     assert_eq!(removed.replace("leaving", "USER"), unknown.replace("never-there", "USER"));
@@ -74,7 +74,7 @@ fn a_removed_users_mount_fails_instead_of_waiting() {
     // The timeouts exceed the test's, so the errors below cannot come from them.
     let mount = cluster.mount_with("going", "timeout=600,umount_timeout=600").unwrap();
     fs::write(mount.join("file"), "there").unwrap();
-    cluster.server_command(&["user", "remove", "going"]).finish().unwrap();
+    cluster.server_command(&["user", "remove", "going", "--yes"]).finish().unwrap();
     // The mount serves cached data until it learns that its session has ended.
     let refused = run::wait_for("the mount to hear of it", Duration::from_secs(60), || {
         fs::read_dir(mount.path()).and_then(|mut entries| entries.next().transpose()).err()

@@ -49,7 +49,7 @@ pub trait Adapter {
         for check in ["kfs shares", "kfs doctor"] {
             assert!(cell.job(check).text.contains(command), "{check}");
         }
-        cell.sh(command);
+        cell.sh(&format!("{command} --yes"));
     }
 }
 

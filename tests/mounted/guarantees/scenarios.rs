@@ -11,7 +11,7 @@ pub const SCENARIOS: [(&str, Scenario); 5] = [
     ("Sharing", sharing_never_ends_silently),
     ("Trees", a_bad_entry_does_not_stop_a_tree),
     ("Privacy", private_stays_private),
-    ("Losses", losses_are_announced),
+    ("Losses", losses_need_consent),
 ];
 
 fn success_means_stored(cell: &Cell) {
@@ -100,7 +100,7 @@ fn private_stays_private(cell: &Cell) {
     }
 }
 
-fn losses_are_announced(cell: &Cell) {
+fn losses_need_consent(cell: &Cell) {
     cell.sh("mkdir src; touch src/file{1..23}");
     let adapter = cell.adapter();
     let mirror = || adapter.mirror(cell, "src", "work/mirror").expect("an interface with this guarantee mirrors");
@@ -111,5 +111,6 @@ fn losses_are_announced(cell: &Cell) {
     cell.sh("rm src/*");
     let mass = mirror();
     assert!(mass.text.contains("22 files"), "{mass:?}");
-    assert_eq!(cell.sh("kfs ls /work/mirror | wc -l"), if mass.is_ok { "0\n" } else { "22\n" });
+    assert!(!mass.is_ok, "{mass:?}");
+    assert_eq!(cell.sh("kfs ls /work/mirror | wc -l"), "22\n");
 }

@@ -39,7 +39,7 @@ fn a_view_shows_the_past_read_only_until_it_is_purged() {
         fails 'Stale|No such' cat report"#;
     user.run(body, &[&source]);
     tree::compare(&source, &user.mount.join(".kfs-history/friday/tree"), Depth::Everything).unwrap();
-    user.run("kfs snapshot delete friday; fails 'No such' ls .kfs-history/friday; rm -r docs", &[]);
+    user.run("kfs snapshot delete friday --yes; fails 'No such' ls .kfs-history/friday; rm -r docs", &[]);
 }
 
 #[test]

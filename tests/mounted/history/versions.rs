@@ -120,7 +120,7 @@ fn bad_requests_are_explained_and_change_nothing() {
         head -c 600K /dev/urandom > file
         fails quota kfs restore file --at s
         test "$(ls -A) $(stat -c %s file)" = 'file 614400'
-        kfs history retention 7d; kfs history | grep '7 days'"#;
+        fails --yes kfs history retention 7d; kfs history retention 7d --yes; kfs history | grep '7 days'"#;
     script(shared(), &mount, body, &[]);
 }
 

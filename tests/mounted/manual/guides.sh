@@ -71,6 +71,7 @@ test_server_guide() {
 
     open_page server/docs/backup.md -e "s| /backup/| $PWD/backup/|g; s|\"/backup/|\"$PWD/backup/|"
     mkdir backup
+    mount -t tmpfs -o mode=755 tmpfs backup
     guide '' '^Nightly backups$|Restore'
     kfs-server restore backup/nightly/* --check
     kfs rm /note.txt

@@ -110,7 +110,7 @@ fn restore(world: &mut World, dir: &str) -> Result<()> {
     edits::burst(world)?;
     world.settle()?;
     kill_and_repeat(world, if dir == TEAM { BOB_FOLDER } else { id }, dir, &["restore", ".", "--at", "saved"])?;
-    world.kfs(id, dir, &["snapshot", "delete", "saved"]).finish()?;
+    world.kfs(id, dir, &["snapshot", "delete", "saved", "--yes"]).finish()?;
     world.settle_within(Some(Path::new(dir)))?;
     let missing = Vec::from_iter(saved.iter().filter(|(path, content)| world.files.get(*path) != Some(content)));
     ensure!(missing.is_empty(), "not restored: {missing:?}");
@@ -130,7 +130,7 @@ fn restore_exactly_and_undo(world: &mut World) -> Result<()> {
         world.settle_within(Some(Path::new(dir)))?;
         check_scope(&below(&expected, dir), &below(&world.files, dir), None)?;
     }
-    world.kfs(id, dir, &["snapshot", "delete", "exact"]).finish().map(drop)
+    world.kfs(id, dir, &["snapshot", "delete", "exact", "--yes"]).finish().map(drop)
 }
 
 /// The private file of the same relative name must stay in history, even if the command is repeated.

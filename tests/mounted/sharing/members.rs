@@ -133,6 +133,8 @@ fn a_reset_at_a_terminal_asks_before_it_renews_received_shares() {
     shared().user_add("asked").unwrap();
     giver.run("mkdir team; kfs share team asked; kfs share team --transfer asked", &[]);
     let reset = "kfs-server user passwd asked --password-file asked.password --recovery recovery.key --data data";
+    let script = shared().shell(&format!(r#"cd "$1"; {reset}"#)).arg(shared().dir()).run().unwrap();
+    assert!(script.code() == 1 && script.stderr.contains("was not reset"), "{script:?}");
     for (answer, opens) in [("n\n", false), ("y\n", true)] {
         let at_terminal = shared().shell(&format!(r#"cd "$1"; script -qec '{reset}' /dev/null"#)).arg(shared().dir());
         assert!(at_terminal.input(answer).finish().unwrap().text().contains("/Shared/askgiver/team"));

@@ -43,7 +43,7 @@ fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
         kfs snapshot delete daily --share team; kfs snapshot create last
         rm team/plan; kfs unshare team partmember
         fails 'nothing was deleted' script -qec 'kfs unshare --delete team' /dev/null <<< n
-        kfs unshare --delete team; kfs snapshot delete last"#;
+        fails --yes kfs unshare --delete team; kfs unshare --delete team --yes; kfs snapshot delete last"#;
     owner.run(body, &[]);
 }
 

@@ -79,9 +79,10 @@ fn nightly_backups_share_intact_packs_and_each_is_complete() {
     cluster.kfs("ann", &["put", "--move"]).arg(dir.join("large")).arg("/").finish().unwrap();
     assert!(back_up("first --from data").refused(1).unwrap().contains("not a backup"));
     assert!(back_up("series --keep 0").run().unwrap().stderr.contains("at least 1"));
-    assert!(back_up("data/first").finish().unwrap().stderr.contains("is inside the data directory"));
-    fs::rename(dir.join("data/first"), dir.join("first")).unwrap();
-    for nested in ["data/nested --keep 1", "first/nested --from first"] {
+    back_up("first").finish().unwrap();
+    let own_disk = back_up("series --keep 1").refused(1).unwrap();
+    assert!(own_disk.contains("server's disk") && own_disk.contains("--yes") && !dir.join("series").exists());
+    for nested in ["data/nested", "first/nested --from first"] {
         assert!(back_up(nested).refused(1).unwrap().contains("is inside"));
     }
     assert!(!dir.join("data/nested").exists() && !dir.join("first/nested").exists());
@@ -89,7 +90,7 @@ fn nightly_backups_share_intact_packs_and_each_is_complete() {
     let (before, pack) = (checksums(), dir.join("first/packs/000000000001.pack"));
 
     sh(mount.path(), "head -c 100K /dev/urandom > small; sync small", &[]).unwrap();
-    back_up("series --keep 1 --from first").finish().unwrap();
+    back_up("series --keep 1 --yes --from first").finish().unwrap();
     assert_eq!((fs::metadata(&pack).unwrap().nlink(), checksums()), (2, before));
     cluster.shell(r#"kfs-server restore "$1"/series/* --check"#).arg(dir).finish().unwrap();
 
@@ -97,7 +98,7 @@ fn nightly_backups_share_intact_packs_and_each_is_complete() {
     let salvage = r#"cd "$1"; kfs-server restore series/* --anyway --data rest; ! kfs-server check --data rest 2>&1"#;
     let damage = cluster.shell(salvage).arg(dir).finish().unwrap().text();
     assert!(damage.contains("/large") && !damage.contains("/small"), "{damage}");
-    let third = back_up("series --keep 1").finish().unwrap();
+    let third = back_up("series --keep 1 --yes").finish().unwrap();
     assert!(third.stderr.contains("is damaged") && third.stderr.contains("deleted the old backup"), "{third:?}");
     assert_eq!(fs::read_to_string(&pack).unwrap(), "damaged in both backups");
     let restore = r#"cd "$1"; rm -r first; kfs-server restore series/* --data new; kfs-server check --data new"#;
@@ -147,10 +148,11 @@ fn a_series_reads_all_shared_content_within_its_length_and_says_how_much() {
     fs::write(dir.join("large"), Random::new(1).bytes(4500 << 10)).unwrap();
     cluster.kfs("ann", &["put", "--move"]).arg(dir.join("large")).arg("/").finish().unwrap();
     let run = |script: &str| cluster.shell(&format!(r#"cd "$1"; {script}"#)).arg(dir);
-    let night = || run("kfs-server backup series --keep 2 --data data").finish().unwrap();
+    // The seed must not restart the turns, nor bring back a pack that the series has replaced.
+    let night = || run("kfs-server backup series --keep 2 --from seed --yes --data data").finish().unwrap();
     let check = || run(r#"kfs-server restore "$(ls -d series/* | tail -1)" --check"#);
-    night();
-    // The second run has the turn of the first pack, so the third misses this damage.
+    run("kfs-server backup seed --data data").finish().unwrap();
+    // The first run has the turn of the first pack, so the second misses this damage.
     assert!(night().text().contains("backed up and verified"));
     let flip = "pack=$(ls series/*/packs/*1.pack | tail -1); touch -r $pack time
         printf rot | dd of=$pack seek=99 bs=1 conv=notrunc; touch -r time $pack";
@@ -162,8 +164,8 @@ fn a_series_reads_all_shared_content_within_its_length_and_says_how_much() {
     assert!(failed.code() == 1 && failed.stderr.contains("--verify"), "{failed:?}");
     assert!(night().stderr.contains("is damaged"));
     check().finish().unwrap();
-    let lowered = run("kfs-server backup series --keep 1 --data data").finish().unwrap();
-    assert!(lowered.stderr.contains("deletes up to 2 of the 2 intact backups"), "{lowered:?}");
+    night();
+    check().finish().unwrap();
 }
 
 #[test]
@@ -189,7 +191,7 @@ fn no_copy_takes_a_running_servers_last_space() {
     let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
     run(&format!("fallocate -l {} disk/filler", free_bytes() - (83 << 20))).finish().unwrap();
     for command in [
-        "backup disk/nightly --keep 7 --data data",
+        "backup disk/nightly --keep 7 --yes --data data",
         "restore elsewhere --data disk/restored",
         "bootstrap --data disk/standby",
     ] {
@@ -202,7 +204,15 @@ fn no_copy_takes_a_running_servers_last_space() {
     run("test -s data/state/0.redb; mv data/packs/away data/packs/index.redb").finish().unwrap();
     assert!(run("kfs-server doctor --data data").run().unwrap().text().contains("are on the server's own disk"));
 
-    let again = run("rm disk/filler; kfs-server backup disk/nightly --keep 7 --data data").finish().unwrap();
+    let again = run("rm disk/filler; kfs-server backup disk/nightly --keep 7 --yes --data data").finish().unwrap();
     assert!(again.stderr.contains("is on a server's disk"), "{again:?}");
     run("kfs-server bootstrap --data disk/standby").finish().unwrap();
+
+    crate::storage::disk_full::small_disk(&cluster, "other", "256M");
+    let night = |keep: u32| run(&format!("kfs-server backup other/nightly --keep {keep} --data data"));
+    for _ in 0..2 {
+        night(2).finish().unwrap();
+    }
+    assert!(night(1).refused(1).unwrap().contains("deletes up to 2 of the 2 intact backups"));
+    assert_eq!(fs::read_dir(dir.join("other/nightly")).unwrap().count(), 2);
 }

@@ -93,7 +93,7 @@ fn change_files(cluster: &Cluster, round: u64) {
         cluster.kfs("ann", &["mkdir", "/team"]).finish().unwrap();
         cluster.kfs("ann", &["share", "/team", "bob"]).finish().unwrap();
     } else {
-        cluster.kfs("ann", &["snapshot", "delete", "draft"]).finish().unwrap();
+        cluster.kfs("ann", &["snapshot", "delete", "draft", "--yes"]).finish().unwrap();
     }
     let mount = cluster.mount("ann").unwrap();
     for (name, content) in files(round) {

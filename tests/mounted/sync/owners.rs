@@ -52,7 +52,7 @@ fn a_share_outlives_its_owner_until_the_administrator_deletes_it() {
     owner.output("share /team colleague --rw");
     member.output("sync b --once --init /Shared/founder/team");
     let syncer = member.keep_syncing("b");
-    assert!(admin("user remove founder").finish().unwrap().text().contains("/Shared/founder/team"));
+    assert!(admin("user remove founder --yes").finish().unwrap().text().contains("/Shared/founder/team"));
     assert!(member.output("shares").contains("(owner removed)"));
     member.sh("echo work >b/file");
     eventually("the upload", || member.output("ls /Shared/founder/team") == "file\n");
@@ -65,7 +65,8 @@ fn a_share_outlives_its_owner_until_the_administrator_deletes_it() {
 
     with_recovery("share transfer /Shared/founder/team heir").finish().unwrap();
     fs::remove_file(heir.home.join("cred")).unwrap();
-    let reset = with_recovery("user passwd heir --password-file -").arg("--credential").arg(heir.home.join("cred"));
+    let reset =
+        with_recovery("user passwd heir --yes --password-file -").arg("--credential").arg(heir.home.join("cred"));
     assert!(reset.input("another password\n").finish().unwrap().stderr.contains("  /Shared/founder/team ("));
     assert_eq!(heir.output("get /Shared/founder/team/file -"), "work\n");
 

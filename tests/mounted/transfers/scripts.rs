@@ -38,8 +38,13 @@ fn one_filter_selects_the_files_of_all_commands() {
 }
 
 #[test]
-fn mass_deletions_and_newer_files_are_announced() {
+fn mass_deletions_and_newer_files_need_consent() {
     follow("guards");
+}
+
+#[test]
+fn ordinary_nightly_mirrors_need_no_consent() {
+    follow("nightly");
 }
 
 #[test]

@@ -375,36 +375,85 @@ test_guards() {
         fails 'would remove 11 files' transfer $command -rT --delete --max-delete 10
         same "$(result $command | wc -w)" 12
     done
+    for command in put get cp; do
+        exits 1 transfer $command -rT --delete
+        grep "removes 11 of the target's 12 files.*--yes" log
+        same "$(result $command | wc -w)" 12
+    done
+    # The question reaches the terminal past a pipe, and a piped answer is none.
+    script -qec 'kfs get -rT --delete /src get --credential credential 2>&1 | cat >piped' /dev/null <<<n | grep 'removes 11'
+    exits 1 transfer get -rT --delete <<<y
+    same "$(result get | wc -w)" 12
     terminal y 'deleted 11 files' put -rTu --delete src /put
-    exits 0 transfer get -rT --delete
-    grep 'warning: --delete removes 11' log
-    exits 0 transfer cp -rT --delete --yes
-    same "$(grep -c warning log || true) $(result cp)" '0 f1'
+    transfer get -rT --delete --max-delete 11
+    transfer cp -rT --delete --yes
+    same "$(result put) $(result get) $(result cp)" 'f1 f1 f1'
 
     files get/draft
     terminal n 'no preview' get -rTn --delete /src get
+    fails --dry-run transfer get -rTn --delete
     echo edited >get/f1
     terminal n 'get/f1' get -rTu /src get
+    fails get/f1 transfer get -rTu
+    fails get/f1 transfer get -rTu --delete
     transfer get -rTu --keep-newer
     same "$(cat get/draft get/f1 | xargs)" 'get/draft edited'
-    exits 0 transfer get -rTu
-    grep get/f1 log
+    transfer get -rTu --yes
     cmp src/f1 get/f1
     for command in put cp; do
         echo edited | k put - /$command/f1
         transfer $command -rT --keep-newer
     done
-    same "$(k cat /put/f1 /cp/f1 | xargs)" 'edited edited'
+    files src/new
+    fails /put/f1 transfer put -rTu
+    fails /put/f1 k put -uT --move src/f1 /put/f1
+    same "$(k cat /put/{f1,new} /cp/f1 | xargs)" 'edited src/new edited'
+    for flag in --yes --delete; do
+        echo edited | k put - /put/f1
+        transfer put -rTu $flag
+        same "$(k cat /put/f1)" src/f1
+    done
 
     for command in put get cp; do
-        exits 0 transfer $command -r --delete
-        grep "$command/src, inside the target" log
+        fails "$command/src; add -T" transfer $command -r --delete
+        [[ $(result $command) != *src* ]]
+        exits 2 k $command -rtv src /src
     done
+    fails 'add -T' k put -ru src/ /put
+    k put -ru --delete -t /put src
+    exits 2 k cp -rt /src /cp
+    fails ambiguous k shell <<<'put -rtv src /src'
+    exits 2 k rm -r --min-size 1024 /src
+    exits 2 k get --bwlimit 5000 /src/f1
     same "$(k put --move --dry-run src/f1 /moved | xargs)" '/moved deleting src/f1'
     mkdir linked
     ln -s ../src linked/sub
     k cp -r /src /outer/sub/
     same "$(k get -rTu --dry-run /outer linked | xargs)" 'linked/sub/ linked/sub/f1'
+}
+
+test_nightly() {
+    night() {
+        k put -rTup --delete src /src
+        for command in get cp; do transfer $command -rT --delete; done
+        k get -rTu --delete /src updated
+        for tree in src get cp; do same "$(result $tree)" "$(names src)"; done
+        diff -r src updated
+    }
+    files src/{a,b,c,docs/{1..30}}
+    night
+    rm src/{a,b}
+    night
+    mv src/docs src/manual
+    night
+    # A build gives all its files new names, and has fewer than the last.
+    rm -r src
+    files src/chunk-{1..28}.js
+    night
+    # A rollback brings an older file.
+    echo earlier >src/chunk-1.js
+    touch -d yesterday src/chunk-1.js
+    night
 }
 
 test_undelete_quota() {

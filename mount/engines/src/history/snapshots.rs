@@ -74,10 +74,19 @@ pub async fn delete(tree: &Tree, name: &str) -> Result<()> {
 
 /// The most that deleting a snapshot erases: the history that only snapshots keep, also in the user's shares.
 pub async fn pinned_bytes(tree: &Tree, name: &str) -> Result<u64> {
-    let pinned = async |session: &Session| anyhow::Ok(session.manage(HistoryRequest::Usage).await?.pinned_bytes);
     // The deletion reports the shares that fail.
-    let parts = each_part(tree, name, async |_, session, _| pinned(session).await).await.unwrap_or_default();
-    Ok(pinned(&tree.session).await? + parts.iter().sum::<u64>())
+    let parts =
+        each_part(tree, name, async |_, session, part| pinned_by(session, part).await).await.unwrap_or_default();
+    Ok(pinned_by(&tree.session, name).await? + parts.iter().sum::<u64>())
+}
+
+/// Nothing, if history still has the snapshot's state. Otherwise all that snapshots keep, which has no finer count.
+async fn pinned_by(session: &Session, name: &str) -> Result<u64> {
+    let (usage, mark) =
+        tokio::try_join!(session.manage(HistoryRequest::Usage), session.find_mark(When::Snapshot(name.to_owned())))?;
+    let thinned = usage.status.and_then(|status| status.early_expiry).map(|expiry| expiry.time);
+    let may_have_expired = |mark: Mark| mark.time < usage.oldest || Some(mark.time) <= thinned;
+    Ok(if mark.is_some_and(may_have_expired) { usage.pinned_bytes } else { 0 })
 }
 
 /// The snapshots that may be deleted with a share: the user's own parts. `None` if it has any that must stay.

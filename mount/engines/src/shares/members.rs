@@ -11,6 +11,7 @@ use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_sys::text::{quoted, shown};
 use proto::Name;
+use proto::consent::ADD_YES;
 use proto::keys::ShareSecret;
 use proto::message::{Delete, Extension, FileKind, Op, Refusal, Role, ShareInfo, UserKey, UserName};
 use std::ffi::OsStr;
@@ -239,13 +240,8 @@ pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
     Ok(*share)
 }
 
-/// Deletes an empty or unfinished share. Calls `confirm` if snapshots of the user's home cover the share.
-pub async fn delete_share(
-    home: &Tree,
-    path: &OsStr,
-    confirm: impl AsyncFnOnce() -> Result<bool>,
-    reporter: &dyn Reporter,
-) -> Result<ShareInfo> {
+/// Deletes an empty or unfinished share. That needs consent if snapshots of the user's home cover the share.
+pub async fn delete_share(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
     let share = existing_share(home, path).await?;
     if share.is_committed {
         let (tree, shared) = (home.in_share(share.namespace, 0).await?, path_of(&share));
@@ -254,8 +250,8 @@ pub async fn delete_share(
         let parts = snapshots::disposable(home, &tree.session).await?;
         let parts = parts.with_context(|| format!("{shared} has snapshots; delete them first"))?;
         if !parts.is_empty() {
-            reporter.notice(format!("your snapshots lose the files of {shared}: {}", shown(parts.join(", "))));
-            ensure!(confirm().await?, "nothing was deleted");
+            let effect = format!("your snapshots lose the files of {shared}: {}", shown(parts.join(", ")));
+            reporter.confirm(effect, ADD_YES).await.context("nothing was deleted")?;
         }
         relocate::remove_original(home, &share, reporter).await?;
         for part in &parts {

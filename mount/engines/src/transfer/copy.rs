@@ -161,7 +161,7 @@ impl<'a> Copier<'a> {
         // As in `cp`, the content of `DIR/.` goes into the target.
         let has_name = |source: &Source| !source.path.as_os_str().as_encoded_bytes().ends_with(b"/.");
         let named = sources.iter().map(|source| if has_name(source) { &source.path } else { Path::new(".") });
-        self.run.note_targets(&Vec::from_iter(named), kind, to.as_ref(), inside);
+        self.run.note_targets(&Vec::from_iter(named), kind, to.as_ref(), inside)?;
         let mut tops = Vec::new();
         for source in sources {
             let keeps_name = inside && has_name(&source);

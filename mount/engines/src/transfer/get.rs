@@ -106,7 +106,7 @@ pub async fn get(
             inside = options.target == TargetMode::Auto;
         }
     }
-    run.note_targets(sources, kind, to, inside);
+    run.note_targets(sources, kind, to, inside)?;
     // Only a symlink that the user names is followed: one from an earlier download could lead anywhere.
     let to = &if to.is_dir() || !options.recursive { followed(to) } else { to.to_owned() };
     let mut get = Get::new(&run);
@@ -225,16 +225,9 @@ impl<'a> Get<'a> {
 
     async fn download_all(&mut self) -> Result<()> {
         let files = std::mem::take(&mut self.files);
-        let mut newer = self.download_each(files.values().collect(), IfNewer::Postpone).await?;
-        if !newer.is_empty() {
-            newer.sort_by_key(|file| &file.target);
-            let names = String::from_iter(newer.iter().map(|file| format!("\n  {}", shown(&file.target))));
-            let loss = format!("-u replaces these newer local files, which --keep-newer would keep:{names}");
-            if self.run.reporter.confirm(loss).await? {
-                self.download_each(newer, IfNewer::Replace).await?;
-            } else {
-                newer.iter().for_each(|_| self.options.skip(0, &ProgressBar::hidden()));
-            }
+        let newer = self.download_each(files.values().collect(), IfNewer::Postpone).await?;
+        if !newer.is_empty() && self.run.may_replace_newer(newer.iter().map(|file| &*file.target).collect()).await {
+            self.download_each(newer, IfNewer::Replace).await?;
         }
         if !self.options.dry_run {
             BTreeSet::from_iter(files.keys().map(|target| dir_of(target))).into_iter().for_each(remove_expired);
@@ -291,12 +284,15 @@ impl<'a> Get<'a> {
             },
         };
         let mode = existing.filter(|_| link.is_none()).and_then(|old| carried_mode(options, source, old));
+        // A mirror also delivers a file that was uploaded or renamed with an old mtime since the last run.
+        let changed = if options.delete { attr.mtime.max(attr.ctime) } else { attr.mtime };
+        let is_edited = existing.is_some_and(|meta| mtime_of(meta) > changed);
         if is_equal {
             options.skip(attr.size, bar);
             self.keep_mtime(target, attr)?;
         } else if options.dry_run {
             options.count(target, found.is_some(), attr.size);
-        } else if options.update && is_newer && existing.is_some() && if_newer == IfNewer::Postpone {
+        } else if options.update && is_edited && if_newer == IfNewer::Postpone {
             return Ok(Some(file));
         } else if let Some(link) = link {
             let scratch = Scratch::beside(target);
@@ -373,7 +369,7 @@ impl<'a> Get<'a> {
 
     fn install(&self, complete: &Path, target: &Path, attr: &Attr) -> Result<()> {
         self.keep_mtime(complete, attr)?;
-        let has_replaced = self.options.on_change.is_some() && target.symlink_metadata().is_ok();
+        let has_replaced = target.symlink_metadata().is_ok();
         let count = |()| self.options.count(target, has_replaced, attr.size);
         if self.options.no_clobber {
             match rustix::fs::renameat_with(CWD, complete, CWD, target, RenameFlags::NOREPLACE) {

@@ -120,7 +120,7 @@ impl Mirror {
         };
         walk(dirs, &ProgressBar::hidden(), visit, add).await?;
         extras.retain(|target, _| !spared.contains(target));
-        if run.failures.check(Mirror::confirm(&extras, run).await)?.is_none() {
+        if run.failures.check(self.confirm(&extras, run).await)?.is_none() {
             return Ok(());
         }
         let displaced = self.displaced.take();
@@ -130,8 +130,8 @@ impl Mirror {
         Mirror::remove_all(&in_the_way, run).await
     }
 
-    /// Fails unless `--max-delete` or the user allows these deletions. It asks when sync would.
-    async fn confirm(extras: &Extras, run: &Run<'_>) -> Result<()> {
+    /// Fails unless `--max-delete` or the user allows these deletions.
+    async fn confirm(&self, extras: &Extras, run: &Run<'_>) -> Result<()> {
         let options = run.options;
         let files = extras.values().filter(|extra| !extra.is_dir()).count() as u64;
         if let Some(max) = options.max_delete {
@@ -143,15 +143,22 @@ impl Mirror {
             }
             return Ok(());
         }
-        let total = files + options.totals.map_or(0, |totals| totals.replaced.get() + totals.skipped.get());
+        let (remaining, new) = options.totals.map_or((0, 0), |totals| {
+            (totals.replaced.get() + totals.skipped.get(), totals.files.get() - totals.replaced.get())
+        });
+        // The sources of displaced targets are copied later.
+        let new = new + self.displaced.borrow().len() as u64;
+        let total = files + remaining;
         let mut losses = Vec::new();
-        if is_mass_deletion(files, total) {
+        // A new file makes up for a deleted one, so that renames and builds with new names need no consent.
+        if is_mass_deletion(files.saturating_sub(new), total) {
             losses.push(format!("{files} of the target's {total} files"));
         }
         losses.extend(extras.values().filter_map(Stored::share).map(|share| format!("the link to the share {share}")));
         if !losses.is_empty() && !options.dry_run {
-            let loss = format!("--delete removes {}; --max-delete N sets a limit", losses.join(", and "));
-            ensure!(run.reporter.confirm(loss).await?, "nothing was deleted; --dry-run lists the extra files");
+            let effect = format!("--delete removes {}", losses.join(", and "));
+            let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
+            run.reporter.confirm(effect, remedy).await.context("nothing was deleted")?;
         }
         Ok(())
     }

@@ -67,6 +67,8 @@ struct Put<'a> {
     files: BTreeMap<(Ino, Name), Entry>,
     /// How many directories a dry run would have created.
     planned_dirs: Cell<u64>,
+    /// The files that wait for consent to replace newer ones. `None` once it is asked for.
+    postponed: RefCell<Option<Vec<(Ino, Name)>>>,
 }
 
 /// One uploader per namespace. They outlive an interrupted [`put`], to remove its temporary files.
@@ -126,7 +128,7 @@ pub async fn put(
     let mut inside = is_inside(to, found.as_ref().map(|_| dir.is_some()), kind, command.run.options)?;
     let has_names = entries.iter().all(|entry| entry.stream.is_none_or(|stream| stream == Stream::Special));
     ensure!(!inside || has_names, "{}: specify a target file name", shown(to));
-    command.run.note_targets(sources, kind, to.as_ref(), inside);
+    command.run.note_targets(sources, kind, to.as_ref(), inside)?;
 
     let mut put = Put::new(&command, remote);
     if found.is_none() && kind == Sources::Dir && !inside && !options.dry_run {
@@ -235,26 +237,49 @@ impl<'a> Put<'a> {
             flow: Flow::new(options.bwlimit),
             files: BTreeMap::new(),
             planned_dirs: Cell::new(0),
+            postponed: RefCell::new(Some(Vec::new())),
         }
     }
 
     async fn upload_all(self, to: &OsStr) -> Result<()> {
-        let sized = self.files.values().filter(|file| file.meta.is_file() && file.stream.is_none());
-        let bytes = sized.map(|file| file.meta.len()).sum();
-        let bar = self.run.reporter.progress(Work::Transfer { files: self.files.len(), bytes });
         if !self.options.dry_run {
-            self.remove_leftovers(bytes).await?;
+            self.remove_leftovers(total_bytes(self.files.values())).await?;
         }
-        if self.command.mover.is_some() && !self.options.dry_run {
-            let durability = Durability::new(self.remote.client.clone()).await.map_err(RemoteError::call(to))?;
-            self.run.each(&self.files, async |file| moving::move_file(&self, &durability, file, &bar).await).await?;
-        } else if self.command.mover.is_some() {
-            self.run.each(&self.files, async |(place, file)| moving::preview(&self, place, file).await).await?;
-        } else {
-            let upload = async |(place, file): (_, &Entry)| file.unless_vanished(self.upload(place, file, &bar).await);
-            self.run.each(&self.files, upload).await?;
+        self.upload_each(self.files.iter().collect(), to).await?;
+        let postponed = self.postponed.take().unwrap_or_default();
+        let newer = Vec::from_iter(postponed.iter().map(|place| (place, &self.files[place])));
+        let targets = Vec::from_iter(newer.iter().map(|(_, file)| Path::new(&file.target)));
+        if !newer.is_empty() && self.run.may_replace_newer(targets).await {
+            self.upload_each(newer, to).await?;
         }
         Ok(())
+    }
+
+    async fn upload_each(&self, files: Vec<(&(Ino, Name), &Entry)>, to: &OsStr) -> Result<()> {
+        let bytes = total_bytes(files.iter().map(|(_, file)| *file));
+        let bar = self.run.reporter.progress(Work::Transfer { files: files.len(), bytes });
+        if self.command.mover.is_some() && !self.options.dry_run {
+            let durability = Durability::new(self.remote.client.clone()).await.map_err(RemoteError::call(to))?;
+            self.run.each(files, async |file| moving::move_file(self, &durability, file, &bar).await).await?;
+        } else if self.command.mover.is_some() {
+            self.run.each(files, async |(place, file)| moving::preview(self, place, file).await).await?;
+        } else {
+            let upload = async |(place, file): (_, &Entry)| file.unless_vanished(self.upload(place, file, &bar).await);
+            self.run.each(files, upload).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether a file that differs from `old` has to wait for consent, because `--update` would replace a later edit.
+    /// A mirror is meant to do that, and history keeps the edit.
+    fn postpone(&self, place: &(Ino, Name), file: &Entry, old: &Attr) -> bool {
+        let Options { update, delete, dry_run, .. } = self.options;
+        let is_edited = old.kind == FileKind::File && old.mtime > mtime_of(&file.meta);
+        match self.postponed.borrow_mut().as_mut() {
+            Some(postponed) if update && is_edited && !delete && !dry_run => postponed.push(place.clone()),
+            _ => return false,
+        }
+        true
     }
 
     async fn remove_leftovers(&self, needed_bytes: u64) -> Result<()> {
@@ -297,6 +322,9 @@ impl<'a> Put<'a> {
             {
                 return skip();
             }
+            if old.is_some_and(|old| self.postpone(place, file, old)) {
+                return Ok(());
+            }
             self.unless_dry(async { published(path, self.uploader.symlink(&target, link.as_bytes()).await) }).await
         } else {
             // The file may have become a fifo, whose open would wait for a writer.
@@ -308,6 +336,9 @@ impl<'a> Put<'a> {
                 && self.keep_if_equal(file, &local, old, &self.flow.admit(size).await).await?
             {
                 return skip();
+            }
+            if old.is_some_and(|old| self.postpone(place, file, old)) {
+                return Ok(());
             }
             self.unless_dry(self.send_file(file, &local, &self.target_of(place, file, replaced)?, bar)).await
         };
@@ -452,6 +483,10 @@ impl<'a> Put<'a> {
             found => Ok(Some(found?)),
         }
     }
+}
+
+fn total_bytes<'e>(files: impl Iterator<Item = &'e Entry>) -> u64 {
+    files.filter(|file| file.meta.is_file() && file.stream.is_none()).map(|file| file.meta.len()).sum()
 }
 
 fn resume_key(dir: Ino, name: &Name) -> ResumeKey {

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 pub(super) const LOOP: &str = "it leads to a directory that contains it";
+const MAX_NAMED_FILES: usize = 20;
 
 pub(super) struct Run<'a> {
     pub options: Options<'a>,
@@ -131,24 +132,37 @@ impl<'a> Run<'a> {
         entry.is_dir() || self.options.picks(top, path, entry.attr.size, entry.attr.mtime)
     }
 
-    /// Notes where the command's sources go. `is_inside` is the result of the rule for targets.
-    pub fn note_targets(&self, sources: &[impl AsRef<Path>], kind: Sources, to: &Path, is_inside: bool) {
+    /// Notes where the command's sources go. `is_inside` is the result of the rule for targets. Fails if a mirror may
+    /// mean another target.
+    pub fn note_targets(&self, sources: &[impl AsRef<Path>], kind: Sources, to: &Path, is_inside: bool) -> Result<()> {
         let Options { delete, update, target, totals, .. } = self.options;
         let target_of =
             |source: &Path| source.file_name().filter(|_| is_inside).map_or(to.into(), |name| to.join(name));
         if let Some(totals) = totals {
             totals.targets.borrow_mut().extend(sources.iter().map(|source| target_of(source.as_ref())));
         }
-        // In rsync and rclone, these spellings make the target itself the copy.
+        // In rsync, a final slash makes the target itself the copy. So has the first run, if it created the target.
         if let (Sources::Dir, TargetMode::Auto, Some(source)) = (kind, target, sources.first().map(AsRef::as_ref))
-            && (delete || update && means_directory(source.as_os_str()))
+            && (delete && to.file_name().is_some() || (delete || update) && means_directory(source.as_os_str()))
             && target_of(source) != to
         {
             let [source, copy, to] = [source, &target_of(source), to].map(shown);
-            self.reporter.notice(format!(
-                "the copy of {source} is {copy}, inside the target; -T makes {to} itself the copy, and -t confirms this"
-            ));
+            bail!("the copy of {source} could be {to} or {copy}; add -T for the first, or use -t {to} for the second");
         }
+        Ok(())
+    }
+
+    /// Whether `--update` may replace these targets, which differ from their sources and are newer. If not, the
+    /// command continues, and fails at its end.
+    pub async fn may_replace_newer(&self, mut targets: Vec<&Path>) -> bool {
+        targets.sort();
+        let mut names = Vec::from_iter(targets.iter().take(MAX_NAMED_FILES).map(shown)).join(", ");
+        if let others @ 1.. = targets.len().saturating_sub(MAX_NAMED_FILES) {
+            names += &format!(" and {others} more");
+        }
+        let effect = format!("-u replaces files that are newer than their sources: {names}");
+        let answer = self.reporter.confirm(effect, "add --keep-newer to skip them, or --yes to replace them").await;
+        answer.map_err(|error| self.failures.add(error.context("the newer files were kept"))).is_ok()
     }
 
     /// The entries to copy from a remote directory to `target`.

@@ -63,7 +63,7 @@ impl Unfinished {
 
     pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
         if (options.update || options.delete || options.move_after.is_some()) && options.target == TargetMode::Auto {
-            reporter.notice("creating the target; add -T to later runs, or they put a second copy inside it".into());
+            reporter.notice("creating the target; later runs need -T to update it, and not a copy inside it".into());
         }
         // `identify` reports a failure.
         self.file.iter().for_each(|file| drop(write(file, "")));

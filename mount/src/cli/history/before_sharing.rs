@@ -1,17 +1,16 @@
 //! The part of `kfs undelete` that reaches the time before a folder was shared, and asks before it publishes.
 
-use super::restore::{PUBLISH_QUESTION, list_published};
-use crate::cli::terminal::ask;
-use anyhow::{Result, ensure};
+use super::restore::{PUBLISHES, list_published};
+use anyhow::{Context, Result};
 use kfs_engines::history::before_sharing::OriginalFolder;
 use kfs_engines::history::original;
 use kfs_engines::history::restore::{Source, Target};
 use kfs_engines::history::when::version_id;
 use kfs_engines::remote::Tree;
 use kfs_sys::text::{quoted, shown};
+use proto::consent::can_ask;
 use proto::message::FileKind;
 use std::ffi::OsStr;
-use std::io::IsTerminal;
 
 /// Finds a deleted path in the history from before sharing, and asks before publishing a directory. `error` is the
 /// failure in the share's own history, and is returned if this search finds nothing either.
@@ -22,15 +21,10 @@ pub async fn find_source(home: &Tree, target: Target<'_>, path: &OsStr, error: a
         .reporter
         .notice(format!("{} was deleted before the folder was shared; members can read what you restore", shown(path)));
     if source.attr.kind == FileKind::Dir {
-        ensure!(
-            std::io::stdin().is_terminal(),
-            "undeleting it could publish private files; use a terminal, or check `kfs restore {} --at {}` with --dry-run \
-             and then run it",
-            quoted(path),
-            original::qualify(version_id(&source.mark), true)
-        );
         list_published(target.live, path, &source).await?;
-        ensure!(ask(PUBLISH_QUESTION).await?, "nothing was restored");
+        let version = original::qualify(version_id(&source.mark), true);
+        let remedy = format!("to confirm that, run `kfs restore {} --at {version}`", quoted(path));
+        target.reporter.confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")?;
     }
     Ok(source)
 }
@@ -51,7 +45,7 @@ pub async fn refill(
             return Ok(());
         }
         let skipped = format!("skipped the names that were deleted before the folder was shared ({})", deleted.len());
-        if !std::io::stdin().is_terminal() {
+        if !can_ask() {
             target.reporter.notice(format!("{skipped}; to publish them, name each one or use a terminal"));
             return Ok(());
         }
@@ -62,7 +56,7 @@ pub async fn refill(
             list_published(target.live, &path, &source).await?;
             sources.push((path, source));
         }
-        if !ask(PUBLISH_QUESTION).await? {
+        if target.reporter.confirm(PUBLISHES.to_owned(), "name each one").await.is_err() {
             target.reporter.notice(skipped);
             return Ok(());
         }

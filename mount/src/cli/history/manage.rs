@@ -1,21 +1,22 @@
 //! `kfs snapshot`, and the scope that it shares with `kfs history`.
 
 use crate::cli::connection;
-use crate::cli::terminal::{Terminal, ask};
+use crate::cli::terminal::Terminal;
 use crate::location::Location;
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use indicatif::BinaryBytes;
 use kfs_client::connect::Access;
 use kfs_engines::history::snapshots;
 use kfs_engines::history::when::{self, Moment, describe, local_time, version_id};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
+use kfs_engines::report::Reporter;
 use kfs_sys::text::{printable, shown};
+use proto::consent::ADD_YES;
 use proto::message::{FileKind, Op, Role, SessionOp, ShareInfo, Snapshot};
 use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
 
 /// Whose history a command is about: the user's own, or a share's.
 #[derive(clap::Args)]
@@ -102,7 +103,7 @@ pub enum SnapshotCommand {
     Delete {
         #[command(flatten)]
         scope: Scope,
-        /// Do not ask on a terminal before versions that only snapshots keep are erased.
+        /// Confirm that versions which only snapshots keep may be erased.
         #[arg(short, long)]
         yes: bool,
         /// The snapshot to delete.
@@ -132,14 +133,10 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
     }
 }
 
-/// Asks on a terminal before `what` is deleted for good. A script gets a warning instead.
-pub async fn confirm_erasure(what: &str, is_confirmed: bool, if_declined: &'static str) -> anyhow::Result<()> {
-    if is_confirmed || !std::io::stdin().is_terminal() {
-        proto::errln!("kfs: warning: this deletes {what}");
-        return Ok(());
-    }
-    ensure!(ask(&format!("Permanently delete {what}?")).await?, if_declined);
-    Ok(())
+/// Fails with `outcome` unless the user agrees that `what` is deleted for good.
+pub async fn confirm_erasure(what: &str, has_yes: bool, outcome: &'static str) -> anyhow::Result<()> {
+    let effect = format!("this permanently deletes {what}");
+    Terminal::default().with_yes(has_yes).confirm(effect, ADD_YES).await.context(outcome)
 }
 
 /// Runs `work` and prints its message once the change is durable.

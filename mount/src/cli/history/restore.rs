@@ -2,23 +2,24 @@
 
 use super::before_sharing;
 use crate::cli::connection;
-use crate::cli::terminal::{Terminal, ask};
+use crate::cli::terminal::Terminal;
 use crate::location::Location;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
 use kfs_client::connect::Access;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Step, Target};
 use kfs_engines::history::when::{self, Moment, version_id};
 use kfs_engines::history::{emptied_share, undelete};
 use kfs_engines::remote::Tree;
-use kfs_engines::report::Failures;
+use kfs_engines::report::{Failures, Reporter};
 use kfs_sys::text::shown;
+use proto::consent::can_ask;
 use proto::message::{FileKind, When};
 use proto::outln;
 use std::cell::{OnceCell, RefCell};
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
 
-pub(super) const PUBLISH_QUESTION: &str = "Let the share's members read these versions?";
+pub(super) const PUBLISHES: &str =
+    "these versions are from before the folder was shared, so this could publish private files";
 
 #[derive(clap::Args)]
 pub struct RestoreArgs {
@@ -143,18 +144,13 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
     if source.original.is_none() || source.attr.kind != FileKind::Dir {
         return Ok(());
     }
-    if !std::io::stdin().is_terminal() {
-        ensure!(
-            !matches!(at.readings(), [.., When::Time(_)]),
-            "that time is before the folder was shared, so the restore could publish private files; check it with \
-             --dry-run, then pass --at with the id of version {}",
-            source.describe()
-        );
+    // A script consents by naming the exact version.
+    if !can_ask() && !matches!(at.readings(), [.., When::Time(_)]) {
         return Ok(());
     }
     list_published(live, path, source).await?;
-    ensure!(ask(PUBLISH_QUESTION).await?, "nothing was restored");
-    Ok(())
+    let remedy = format!("to confirm that, pass --at with the id of version {}", source.describe());
+    Terminal::default().confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")
 }
 
 /// Prints the paths that a restore from before sharing would reveal to members.

@@ -18,7 +18,6 @@ use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, Role, Se
 use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,7 +51,7 @@ enum HistoryCommand {
         /// For example 12h, 7d or 1y.
         #[arg(value_parser = humantime::parse_duration)]
         duration: Duration,
-        /// Do not ask before shortening the retention.
+        /// Confirm a shorter retention.
         #[arg(short, long)]
         yes: bool,
     },
@@ -250,6 +249,5 @@ async fn wait_until_freed(session: &Session) -> Result<HistoryUsage> {
 }
 
 async fn confirm_purge(subject: &str, is_confirmed: bool) -> Result<()> {
-    ensure!(is_confirmed || std::io::stdin().is_terminal(), "a purge cannot be undone; confirm it with --yes");
     confirm_erasure(&format!("the history of {subject}"), is_confirmed, "nothing was purged").await
 }

@@ -70,9 +70,10 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
     if name != "help" && !<Command as clap::Subcommand>::has_subcommand(&name) {
         return parse_plain(&words(line, &['"'])?);
     }
-    match Command::try_parse_from(
-        [OsString::from(name)].into_iter().chain(words(line, &['"', '\''])?.into_iter().skip(1)),
-    ) {
+    let words =
+        Vec::from_iter([OsString::from(name)].into_iter().chain(words(line, &['"', '\''])?.into_iter().skip(1)));
+    crate::cli::transfer_flags::check_clusters(&words)?;
+    match Command::try_parse_from(words) {
         Ok(command) => Ok(Line::Command(Box::new(command))),
         Err(error) if error.use_stderr() => Err(error.to_string().trim_end().to_owned()),
         Err(help) => Ok(Line::Help(help.to_string().trim_end().to_owned())),

@@ -57,14 +57,29 @@ fn purges_account_for_the_bytes_that_a_delta_has_removed() {
 #[test]
 fn no_client_erases_protected_history() {
     let mount = mounted("protected");
-    shared().server_command(&["user", "history", "protected", "--protect", "7d", "--limit", "1K"]).finish().unwrap();
+    shared()
+        .server_command(&["user", "history", "protected", "--protect", "7d", "--limit", "1K", "--yes"])
+        .finish()
+        .unwrap();
     let body = r#"
         seq 9000 > work; kfs versions work; rm work
-        for command in 'purge --yes' 'purge --yes work' 'retention 1s'; do fails '7 days is protected' kfs history $command; done
+        for command in 'purge --yes' 'purge --yes work' 'retention 1s --yes'; do fails '7 days is protected' kfs history $command; done
         kfs history | grep 'protected: the last 7 days'
         kfs undelete work; seq 9000 | cmp - work
         fails 'retention is unchanged' script -qec 'kfs history retention 8d' /dev/null <<<n
         kfs history | grep '30 days'"#;
+    script(shared(), &mount, body, &[]);
+}
+
+#[test]
+fn only_a_snapshot_that_may_hold_expired_versions_needs_consent() {
+    shared().user_add_unprotected("rotating").unwrap();
+    let mount = shared().mount("rotating").unwrap();
+    let body = r#"
+        seq 9000 > work; kfs snapshot create old; rm work; kfs history purge --yes
+        echo 1 > new; kfs snapshot create nightly; kfs snapshot delete nightly
+        fails --yes kfs snapshot delete old; kfs cat --at old work | grep -x 9000
+        kfs snapshot delete old --yes"#;
     script(shared(), &mount, body, &[]);
 }
 

@@ -43,7 +43,7 @@ fn a_members_restore_can_be_repeated_and_undone_whatever_the_limit() {
     let restore = format!("kfs restore Shared/holder/team --at {}", script(shared(), &owner, damage, &[]).trim());
     let failure = format!("fails 'quota exceeded' {restore}; grep -oP 'current state as version \\K.*' <<<$said");
     let undo = script(shared(), &member, &failure, &[]);
-    set("holder", "history", "--limit", "1K");
+    shared().server_command(&["user", "history", "holder", "--limit", "1K", "--yes"]).finish().unwrap();
     script(shared(), &owner, "rm filler; sync .", &[]);
     let body = format!(
         r#"touch Shared/holder/team/.kfs-restore-0123456789abcdef0123456789abcdef

@@ -76,7 +76,7 @@ fn back_up(cluster: &Cluster, scratch: &Scratch) -> Result<Cost> {
     std::thread::sleep(SETTLE);
     let mut segments = BTreeMap::new();
     let (before, mut sampled) = (sample_segments(cluster, &mut segments)?, Instant::now());
-    let mut command = cluster.server_command(&["backup", "--keep", "2"]).arg(scratch.join("backups")).command;
+    let mut command = cluster.server_command(&["backup", "--keep", "2", "--yes"]).arg(scratch.join("backups")).command;
     let (start, mut peak) = (Instant::now(), None);
     let mut backup = Process::start("backup", &mut command, &scratch.join("log"))?;
     let status = run::wait_for("the backup", BACKUP_TIMEOUT, || {

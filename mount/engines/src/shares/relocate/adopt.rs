@@ -90,8 +90,7 @@ async fn confirm_deletions(old: &Inventory, folder: &Folder<'_>, reporter: &dyn 
         deleted.len(),
         shown(&first.path)
     );
-    ensure!(reporter.confirm(loss).await?, "nothing was changed; copy those files from the share first");
-    Ok(())
+    reporter.confirm(loss, "copy them from the share first, or add --yes").await.context("nothing was changed")
 }
 
 /// Returns false, and leaves the folder in place, if it has changed since it was listed.

@@ -139,6 +139,7 @@ async fn transfer(
             chunks_of(put, path, old.ino).await?
         }
         Some(_) if options.no_clobber => bail!(differs(path)),
+        Some(old) if put.postpone(place, file, old) => return Ok(()),
         _ => {
             let overwrite = if old.is_some() { Overwrite::Only(Expected::of(old.as_ref())) } else { Overwrite::Never };
             let target = Target { overwrite, ..put.target_of(place, file, old.as_ref())? };
