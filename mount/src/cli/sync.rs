@@ -87,7 +87,7 @@ struct ChoiceArgs {
     #[arg(long)]
     gitignore: bool,
     /// Limit each direction to RATE bytes per second, like 500K or 2M; 0 is no limit. DIR remembers it.
-    #[arg(long, value_name = "RATE")]
+    #[arg(long, value_name = "RATE", value_parser = Rate::parse_flag)]
     bwlimit: Option<Rate>,
 }
 
