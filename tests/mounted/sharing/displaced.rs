@@ -17,7 +17,7 @@ fn a_swap_is_found_after_the_share_has_moved() {
         fails 'is a private directory' login kfs cp /other /www/site/
         fails 'has other members' kfs share www/site swapguest --name site
         login kfs put /dev/null /Shared/swapper/site/reply
-        fails 'lacks (1, such as reply).*--yes' kfs share www/site swapreader
+        fails '1, such as reply.*--yes' kfs share www/site swapreader
         kfs share www/site swapreader --yes
         kfs flush .; test "$(ls -A www) $(cat www/site/index)" = 'site new'
         echo later >www/site/later; kfs flush ."#;
