@@ -37,6 +37,7 @@ pub use target::TargetMode;
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, is_generated};
 use crate::report::Reporter;
+use exclude::Root;
 use kfs_sys::text::shown;
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
@@ -140,15 +141,15 @@ impl Options<'_> {
         self.totals.iter().for_each(|totals| totals.skipped.update(|files| files + 1));
     }
 
-    fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        let is_match = self.filter.is_some_and(|filter| filter.excludes(source, path, is_dir));
-        let below = path.strip_prefix(source).unwrap_or(path);
+    fn excludes(&self, top: &Root, path: &Path, is_dir: bool) -> bool {
+        let is_match = self.filter.is_some_and(|filter| filter.excludes(top, path, is_dir));
+        let below = path.strip_prefix(top.path()).unwrap_or(path);
         self.files_from.is_some_and(|list| !list.visit(below, is_dir, is_match)) || is_match
     }
 
     /// Whether the filter selects a file that is not excluded.
-    fn picks(&self, source: &Path, path: &Path, size: u64, mtime: Time) -> bool {
-        self.filter.is_none_or(|filter| filter.picks(source, path, size, mtime))
+    fn picks(&self, top: &Root, path: &Path, size: u64, mtime: Time) -> bool {
+        self.filter.is_none_or(|filter| filter.picks(top, path, size, mtime))
     }
 
     /// The mode that `-p` gives an existing target, if that differs from `old`.
@@ -163,13 +164,15 @@ impl Options<'_> {
         (is_mirror && !self.dry_run && mode != old & 0o7777).then_some(mode)
     }
 
-    /// Whether to skip one of `count` sources. The patterns for a single directory are meant for its contents.
-    fn excludes_source(&self, source: &Path, is_dir: bool, count: usize, reporter: &dyn Reporter) -> bool {
-        let is_excluded = (!is_dir || count > 1) && self.excludes(source, source, is_dir);
+    /// Whether to skip a source that the command names.
+    fn excludes_source(&self, top: &Root, is_dir: bool, reporter: &dyn Reporter) -> anyhow::Result<bool> {
+        let Some(filter) = self.filter else { return Ok(false) };
+        filter.check(top)?;
+        let is_excluded = filter.excludes(top, top.path(), is_dir);
         if is_excluded {
-            reporter.notice(format!("skipped {}: it matches --exclude", shown(source)));
+            reporter.notice(format!("skipped {}: it matches --exclude", shown(top.path())));
         }
-        is_excluded
+        Ok(is_excluded)
     }
 
     fn index(&self) -> delta::Index {

@@ -65,8 +65,12 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         on_change: Some(&note),
         ..Options::default()
     };
-    // The slash follows a symlink to the directory.
-    let local = if is_dir { args.local.join("") } else { Path::new(".").join(&args.local) };
+    let local = match &args.local {
+        local if local == Path::new(transfer::STANDARD) => Path::new(".").join(local),
+        // The slash follows the link. Other sources keep their spelling, so that patterns mean the same as in `put`.
+        local if is_dir && local.is_symlink() => local.join(""),
+        local => local.clone(),
+    };
     let compared = with_uploads(&config, async |home, uploaders| {
         check_paths(home, from_ref(&args.remote), Intent::Read).await?;
         home.open(&args.remote).await?;

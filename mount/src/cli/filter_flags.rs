@@ -7,11 +7,13 @@ use kfs_engines::transfer::exclude::Pattern;
 use kfs_sys::rate::parse_size_with_unit;
 use kfs_sys::text::shown;
 use proto::Time;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 const HEADING: &str = "Filter";
 const MAX_PATTERN_FILE_BYTES: u64 = 1 << 20;
+const NO_EXCEPTIONS: &str = "exceptions are not supported; remove that rule";
 pub(super) const NOTHING_INCLUDED: &str = "--include has selected no file";
 
 #[derive(clap::Args)]
@@ -20,7 +22,7 @@ pub(super) struct FilterFlags {
     #[arg(long, help_heading = HEADING, value_name = "GLOB")]
     include: Vec<String>,
     /// Skip files and directories that match, such as '*.tmp' or build/cache, even if they are included. Can be repeated.
-    #[arg(long, help_heading = HEADING, value_name = "GLOB")]
+    #[arg(long, help_heading = HEADING, value_name = "GLOB", value_parser = parse_exclusion)]
     exclude: Vec<Pattern>,
     /// Read patterns for --exclude from FILE, one per line. `-` is standard input.
     #[arg(long, help_heading = HEADING, value_name = "FILE")]
@@ -32,10 +34,10 @@ pub(super) struct FilterFlags {
     #[arg(long, help_heading = HEADING, value_name = "SIZE", value_parser = parse_size_with_unit)]
     max_size: Option<u64>,
     /// Take only files that were last modified at least this long ago, such as 30s, 5m or 7d.
-    #[arg(long, help_heading = HEADING, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, help_heading = HEADING, value_name = "TIME", value_parser = parse_age)]
     pub min_age: Option<Duration>,
     /// Take only files that were last modified at most this long ago.
-    #[arg(long, help_heading = HEADING, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, help_heading = HEADING, value_name = "TIME", value_parser = parse_age)]
     max_age: Option<Duration>,
 }
 
@@ -51,7 +53,8 @@ impl FilterFlags {
         );
         ensure!(self.min_size <= self.max_size.or(self.min_size), Usage("--min-size exceeds --max-size; swap them"));
         ensure!(self.min_age <= self.max_age.or(self.min_age), Usage("--min-age exceeds --max-age; swap them"));
-        let include = |glob: &String| glob.parse().with_context(|| format!("invalid --include {}", shown(glob)));
+        let include =
+            |glob: &String| parse_rule(glob, "+ ").with_context(|| format!("invalid --include {}", shown(glob)));
         let mut exclude = self.exclude.clone();
         for file in &self.exclude_from {
             exclude
@@ -72,12 +75,29 @@ impl FilterFlags {
 fn read_patterns(file: &Path) -> Result<Vec<Pattern>> {
     let text = proto::text::read(proto::text::open_or_stdin(file)?, MAX_PATTERN_FILE_BYTES)?;
     let parse = |line: &str| {
-        ensure!(!line.starts_with('!') && !line.starts_with("+ "), "exceptions are not supported; remove that line");
-        line.strip_prefix("- ").unwrap_or(line).parse()
+        ensure!(!line.starts_with('!'), "{NO_EXCEPTIONS}");
+        parse_exclusion(line)
     };
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let rules = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with(['#', ';']));
-    rules.map(|(number, line)| parse(line).with_context(|| format!("line {number}"))).collect()
+    let rules =
+        (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.trim().starts_with(['#', ';']));
+    // rclone trims a line, and rsync does not.
+    let readings = rules.flat_map(|(number, line)| BTreeSet::from([(number, line), (number, line.trim())]));
+    readings.map(|(number, line)| parse(line).with_context(|| format!("line {number}"))).collect()
+}
+
+fn parse_exclusion(text: &str) -> Result<Pattern> {
+    parse_rule(text, "- ")
+}
+
+/// In rsync, `- ` before a pattern excludes, and `+ ` includes.
+fn parse_rule(text: &str, sign: &str) -> Result<Pattern> {
+    let pattern = text.strip_prefix(sign);
+    ensure!(pattern.is_some() || !text.starts_with("+ ") && !text.starts_with("- "), "{NO_EXCEPTIONS}");
+    pattern.unwrap_or(text).parse()
+}
+
+fn parse_age(text: &str) -> Result<Duration, &'static str> {
+    humantime::parse_duration(text).map_err(|_| "write an age with a unit, such as 90m or 7d, and no date")
 }
 
 fn time_ago(age: Duration) -> Time {

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
 use kfs_engines::remote::{Advised, Pattern, RemoteError, Removal, Removed, Selection, Tree};
 use kfs_engines::report::{Failures, Reporter, Work};
+use kfs_engines::transfer::exclude::Root;
 use kfs_engines::transfer::{Action, Change, Filter};
 use kfs_sys::text::shown;
 use proto::message::Attr;
@@ -94,7 +95,12 @@ pub(super) async fn suggest_glob(home: &Tree, path: &OsStr, command: &str) -> Re
 impl Remover<'_> {
     async fn remove(&self, top: &OsString) -> Result<()> {
         let Remover { home, args, filter, .. } = *self;
-        let select = |path: &Path, attr: &Attr, is_dir: bool| self.select(top.as_ref(), path, attr, is_dir);
+        let count = if args.glob { usize::MAX } else { args.paths.len() };
+        let [file, dir] = [false, true].map(|is_dir| Root::remote(top.as_ref(), is_dir, count));
+        filter.check(&dir)?;
+        let select = |path: &Path, attr: &Attr, is_dir: bool| {
+            self.select(if path == top && !is_dir { &file } else { &dir }, path, attr, is_dir)
+        };
         let select = Some(select).filter(|_| !filter.is_empty());
         let removal = Removal { recursive: args.recursive, dry_run: args.dry_run, select };
         let progress = self.terminal.progress(Work::Entries("removing"));
@@ -114,11 +120,9 @@ impl Remover<'_> {
         if args.force && !exists_locally { Ok(()) } else { Err(error) }
     }
 
-    fn select(&self, top: &Path, path: &Path, attr: &Attr, is_dir: bool) -> Selection {
-        // As in a transfer, the patterns for a single directory are meant for its contents.
-        let is_exempt = is_dir && path == top && self.args.paths.len() == 1 && !self.args.glob;
+    fn select(&self, top: &Root, path: &Path, attr: &Attr, is_dir: bool) -> Selection {
         match is_dir {
-            _ if !is_exempt && self.filter.excludes(top, path, is_dir) => Selection::Keep,
+            _ if self.filter.excludes(top, path, is_dir) => Selection::Keep,
             true if self.filter.picks_files() => Selection::Search,
             false if !self.filter.picks(top, path, attr.size, attr.mtime) => Selection::Keep,
             _ => Selection::Remove,

@@ -341,6 +341,18 @@ test_filters() {
     grep 'selected no file' log
     fails 'line 1: exceptions' k put -r --exclude-from <(echo '!keep') src /none
 
+    fails 'no date' k put -r --max-age 2026-01-01 src /none
+    fails ambiguous k put -r --exclude src/b.txt src/ /none
+    fails ambiguous k rm -r --exclude src/b.txt /src/
+    # The source's name and path count in the same way for all commands.
+    for pattern in /src/raw 'src/raw/***' "$PWD/src/raw" '- raw'; do
+        k put -rT --exclude="$pattern" src /anchored
+        exits 0 k compare --exclude="$pattern" src /anchored
+        fails 'no such' k stat /anchored/raw
+    done
+    same "$(k rm -r --dry-run --include '**/src/**' /src /src/raw | grep -c raw/d.txt)" 1
+    same "$(k rm -r --dry-run --include '**/src/**' /src)" ''
+
     same "$(k rm -r --dry-run "${filter[@]}" /src | xargs)" 'deleting /src/a.jpg deleting /src/raw/c.jpg'
     k rm -r "${filter[@]}" /src
     same "$(fetch /src)" 'b.txt cache/e.jpg large.jpg old.jpg raw/d.txt'

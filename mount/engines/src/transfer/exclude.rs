@@ -1,92 +1,297 @@
-//! The patterns of `--exclude` and `--include`.
+//! The patterns of `--exclude` and `--include`. They mean what they do in rsync; `docs/spec/transfers.md` lists the
+//! differences.
+//!
+//! A pattern is matched name by name against the path below a source. Its start may stand for the source instead, but
+//! no wildcard matches a directory above the source.
 
 use anyhow::{Result, ensure};
-use globset::{GlobBuilder, GlobMatcher};
-use std::path::{Component, Path, PathBuf, absolute};
+use globset::{GlobBuilder, GlobSet};
+use kfs_sys::text::shown;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use unicode_normalization::UnicodeNormalization;
 
-/// A glob that matches the last names of a path. After a leading `/` or `./`, it matches only the whole path below the
-/// source, or the whole path as the command spells it. With a trailing `/`, it matches only directories.
 #[derive(Clone)]
 pub struct Pattern {
-    whole: GlobMatcher,
-    suffix: Option<GlobMatcher>,
+    text: String,
+    /// Without a leading `/` or `./`, the first is [`Part::AnyNames`].
+    parts: Vec<Part>,
     needs_dir: bool,
-    /// The pattern starts with the working directory, which a relative source omits.
-    is_local: bool,
+}
+
+#[derive(Clone)]
+enum Part {
+    /// Any number of names, or none.
+    AnyNames,
+    /// One name, which equals the text or fits one of its readings as a glob.
+    Name(Name, GlobSet),
+}
+
+/// A name and its composed form (NFC), because macOS decomposes the accents that a keyboard composes.
+#[derive(Clone)]
+pub(super) struct Name([OsString; 2]);
+
+/// A source that a command names.
+#[derive(Clone)]
+pub struct Root {
+    path: PathBuf,
+    spelled: Vec<Name>,
+    absolute: Vec<Name>,
+    /// The command has no other source, and this is a directory. Patterns are then meant for its contents.
+    is_only_dir: bool,
+    /// As in rsync, the name of `dir` counts as the start of its paths, and that of `dir/` does not.
+    has_name: bool,
+}
+
+impl Root {
+    /// One of a command's `count` sources.
+    pub fn local(path: &Path, is_dir: bool, count: usize) -> Root {
+        Root { absolute: names_of(&std::path::absolute(path).unwrap_or_default()), ..Root::remote(path, is_dir, count) }
+    }
+
+    pub fn remote(path: &Path, is_dir: bool, count: usize) -> Root {
+        let is_only_dir = is_dir && count == 1;
+        let means_contents = [&b"/"[..], b"/."].iter().any(|end| path.as_os_str().as_bytes().ends_with(end));
+        let has_name = !(is_only_dir && means_contents);
+        Root { path: path.to_owned(), spelled: names_of(path), absolute: names_of(path), is_only_dir, has_name }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The names of `path` below this source.
+    pub(super) fn below(&self, path: &Path) -> Vec<Name> {
+        names_of(path.strip_prefix(&self.path).unwrap_or(path))
+    }
 }
 
 impl std::str::FromStr for Pattern {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Pattern> {
-        // globset would read it as `*`, and so exclude less than rsync and rclone do.
-        let is_misplaced = |name: &str| name.contains("**") && name != "**";
-        ensure!(!text.split('/').any(is_misplaced), "** must stand between slashes, as in 'src/**/*.key'");
-        let anchored = text.strip_prefix("./").or(text.strip_prefix('/'));
-        let compile = |prefix: &str| {
-            let glob = format!("{prefix}{}", anchored.unwrap_or(text).trim_end_matches('/'));
-            GlobBuilder::new(&glob).literal_separator(true).build().map(|glob| glob.compile_matcher())
-        };
-        let whole = compile("")?;
-        let suffix = (anchored.is_none() && !text.is_empty()).then(|| compile("**/")).transpose()?;
-        let is_local = std::env::current_dir().is_ok_and(|dir| Path::new(text).starts_with(dir));
-        Ok(Pattern { whole, suffix, needs_dir: text.ends_with('/'), is_local })
+        // rsync's `dir/***` is the directory with its contents.
+        let path = text.strip_suffix("***").filter(|dir| dir.len() > 1 && dir.ends_with('/')).unwrap_or(text);
+        let mut names = Vec::from_iter(path.split('/').filter(|name| !["", "."].contains(name)));
+        // `dir/**` does not match `dir` itself.
+        if names.last() == Some(&"**") {
+            names.insert(names.len() - 1, "*");
+        }
+        if !names.is_empty() && !text.starts_with('/') && !text.starts_with("./") {
+            names.insert(0, "**");
+        }
+        let parts = names.into_iter().map(Part::parse).collect::<Result<_>>()?;
+        Ok(Pattern { text: text.to_owned(), parts, needs_dir: path.ends_with('/') })
     }
 }
 
 impl Pattern {
     /// Whether it matches every path.
     pub fn is_wildcard(&self) -> bool {
-        !self.needs_dir && matches!(self.whole.glob().glob(), "*" | "**")
+        self.selects_all(&self.parts) && !self.is_empty()
     }
 
     /// Whether it is empty, as an unset variable makes it.
     pub fn is_empty(&self) -> bool {
-        self.whole.glob().glob().is_empty()
+        self.parts.is_empty()
     }
 
-    /// False if it matches nothing at, above or below the directory `dir`, which is `source` or starts with it.
-    pub fn may_reach(&self, source: &Path, dir: &Path) -> bool {
-        let is_literal = |name: &&str| !name.contains(['*', '?', '[', '{', '\\']);
-        let start = names_of(&PathBuf::from_iter(self.whole.glob().glob().split('/').take_while(is_literal)));
-        let overlaps = |dir: PathBuf| dir.starts_with(&start) || start.starts_with(dir);
-        self.suffix.is_some()
-            || overlaps(names_of(dir.strip_prefix(source).unwrap_or(dir)))
-            || overlaps(names_of(dir))
-            || self.is_local && absolute(dir).is_ok_and(|dir| overlaps(names_of(&dir)))
+    /// Refuses `dir/file` for the source `dir/`. rsync would not match `file`, which most users mean.
+    pub(super) fn check(&self, root: &Root) -> Result<()> {
+        if let ([Part::AnyNames, Part::Name(first, _), rest @ ..], Some(name)) = (&self.parts[..], root.spelled.last())
+        {
+            let text = shown(&self.text);
+            ensure!(
+                root.has_name || !first.equals(name) || self.selects_all(rest),
+                "the pattern {text} is ambiguous: if it starts with the source {}, omit the source's final slash; if \
+                 it starts below, write **/{text}",
+                shown(&root.path)
+            );
+        }
+        Ok(())
     }
 
-    /// `path` is the command's `source`, or starts with it.
-    pub fn matches(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        let below = |top: &Path| path.strip_prefix(top).unwrap_or(path);
-        let is_spelled = |path: &Path| self.whole.is_match(names_of(path));
-        let is_match = match &self.suffix {
-            Some(suffix) => suffix.is_match(below(source.file_name().and(source.parent()).unwrap_or(source))),
-            None => path != source && self.whole.is_match(below(source)),
-        };
-        let is_absolute_match = || self.is_local && absolute(path).is_ok_and(|path| is_spelled(&path));
-        (is_dir || !self.needs_dir) && (is_match || is_spelled(path) || is_absolute_match())
+    pub(super) fn matches(&self, root: &Root, below: &[Name], is_dir: bool) -> bool {
+        (is_dir || !self.needs_dir) && self.readings(root).any(|parts| fits(parts, below))
+    }
+
+    /// False if it matches nothing at, above or below the directory `below`.
+    pub(super) fn may_reach(&self, root: &Root, below: &[Name]) -> bool {
+        self.readings(root).any(|parts| {
+            parts.iter().take_while(|part| !part.is_any_names()).zip(below).all(|(part, name)| part.matches(name))
+        })
+    }
+
+    /// The parts that a path below `root` has to fit: all of them, or those after the source's name or path.
+    fn readings<'p>(&'p self, root: &Root) -> impl Iterator<Item = &'p [Part]> {
+        let start = self.parts.iter().take_while(|part| part.is_any_names()).count();
+        let parts = &self.parts[start..];
+        let is_absolute = self.text.starts_with('/');
+        let name = root.spelled.last().filter(|_| root.has_name);
+        let after_name = name.and_then(|name| parts.split_first().filter(|(first, _)| first.matches(name)));
+        let path = if is_absolute { &root.absolute } else { &root.spelled };
+        // A single name without an anchor follows rsync's rule for the source's name.
+        let is_full_path = start == 0 && !path.is_empty() || start == 1 && path.len() > 1;
+        let after_path = parts.split_at_checked(path.len()).filter(|(head, _)| {
+            // `/home/*/.ssh` is meant for the source `/home/me`.
+            let wildcard = Some(path.len()).filter(|len| *len > 1 && (is_absolute || !root.is_only_dir));
+            let is_spelled = |(number, (part, name)): (usize, (&Part, &Name))| match part {
+                Part::Name(text, _) => text.equals(name) || wildcard == Some(number) && part.matches(name),
+                Part::AnyNames => false,
+            };
+            is_full_path && (1..).zip(head.iter().zip(path)).all(is_spelled)
+        });
+        let rests = [after_name.map(|(_, rest)| rest), after_path.map(|(_, rest)| rest)];
+        let rests = rests.map(|rest| rest.filter(|rest| !(root.is_only_dir && self.selects_all(rest))));
+        (!self.is_empty()).then_some(&self.parts[..]).into_iter().chain(rests.into_iter().flatten())
+    }
+
+    /// Whether these parts match a directory itself, or all its entries.
+    fn selects_all(&self, parts: &[Part]) -> bool {
+        match Vec::from_iter(parts.iter().filter(|part| !part.is_any_names()))[..] {
+            [] => true,
+            [Part::Name(Name([text, _]), _)] => text == "*" && !self.needs_dir,
+            _ => false,
+        }
     }
 }
 
-fn names_of(path: &Path) -> PathBuf {
-    path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir)).collect()
+impl Part {
+    fn parse(text: &str) -> Result<Part> {
+        if text == "**" {
+            return Ok(Part::AnyNames);
+        }
+        refuse_foreign_syntax(text)?;
+        let mut globs = GlobSet::builder();
+        if text.contains(['*', '?', '[', '{', '\\']) {
+            // Braces are alternatives in rclone, and plain text in rsync.
+            let mut readings = vec![text.to_owned(), text.nfc().collect()];
+            readings.extend(readings.clone().iter().map(|glob| glob.replace('{', r"\{").replace('}', r"\}")));
+            readings.dedup();
+            let built =
+                Vec::from_iter(readings.iter().map(|glob| GlobBuilder::new(glob).empty_alternates(true).build()));
+            // A name such as `[2024-01] notes` is no glob, and matches only itself.
+            let is_understood = built.iter().any(Result::is_ok) || !text.contains(['*', '?']);
+            ensure!(is_understood, r"{} has an invalid [class]; write \[ for a bracket", shown(text));
+            for glob in built.into_iter().flatten() {
+                globs.add(glob);
+            }
+        }
+        Ok(Part::Name(Name::of(text.as_ref()), globs.build()?))
+    }
+
+    fn is_any_names(&self) -> bool {
+        matches!(self, Part::AnyNames)
+    }
+
+    fn matches(&self, name: &Name) -> bool {
+        let Part::Name(text, globs) = self else { return true };
+        text.equals(name) || !globs.is_empty() && name.0.iter().any(|form| globs.is_match(form))
+    }
+}
+
+impl Name {
+    fn of(name: &OsStr) -> Name {
+        let composed = name.to_str().filter(|text| !text.is_ascii()).map(|text| String::from_iter(text.nfc()));
+        Name([name.to_owned(), composed.map_or_else(|| name.to_owned(), OsString::from)])
+    }
+
+    fn equals(&self, other: &Name) -> bool {
+        self.0[1] == other.0[1]
+    }
+}
+
+/// globset accepts these forms of rsync and rclone, but would match less than they do.
+fn refuse_foreign_syntax(name: &str) -> Result<()> {
+    ensure!(!name.contains("**"), "** must stand between slashes, as in 'src/**/*.key'");
+    ensure!(
+        !name.contains("{{"),
+        r"{{{{regexp}}}} is not supported; write {{a,b}} for alternatives, or \{{\{{ for braces"
+    );
+    ensure!(
+        !name.contains("[:") || !name.contains(":]"),
+        "named classes are not supported; write a range such as [0-9]"
+    );
+    let (mut chars, mut is_in_class, mut open_braces) = (name.chars(), false, 0_usize);
+    while let Some(next) = chars.next() {
+        match next {
+            '\\' => ensure!(
+                !is_in_class && chars.next().is_some_and(|escaped| !escaped.is_alphanumeric()),
+                r"\ only escapes punctuation outside a class; write [0-9] for \d, or \\ for a backslash"
+            ),
+            '[' | ']' => is_in_class = next == '[',
+            '{' if !is_in_class => open_braces += 1,
+            '}' if !is_in_class => open_braces = open_braces.saturating_sub(1),
+            _ => {}
+        }
+    }
+    ensure!(open_braces == 0, r"braces must close before the next slash; give several patterns, or write \{{");
+    Ok(())
+}
+
+/// Whether `parts` match all of `names`.
+fn fits(parts: &[Part], names: &[Name]) -> bool {
+    let is_same = |run: &[Part], names: &[Name]| {
+        run.len() == names.len() && run.iter().zip(names).all(|(part, name)| part.matches(name))
+    };
+    let mut runs = parts.split(Part::is_any_names);
+    let first = runs.next().unwrap_or_default();
+    let Some(last) = runs.next_back() else { return is_same(first, names) };
+    let Some(spare) = names.len().checked_sub(first.len() + last.len()) else { return false };
+    let (head, rest) = names.split_at(first.len());
+    let (middle, tail) = rest.split_at(spare);
+    // The earliest place of each run leaves the most for the next.
+    let place = |names: &[Name], run: &[Part]| names.windows(run.len()).position(|window| is_same(run, window));
+    let mut inner = runs.filter(|run| !run.is_empty());
+    is_same(first, head)
+        && is_same(last, tail)
+        && inner.try_fold(middle, |names, run| Some(&names[place(names, run)? + run.len()..])).is_some()
+}
+
+fn names_of(path: &Path) -> Vec<Name> {
+    let names = path.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
+    names.map(|name| Name::of(name.as_os_str())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn matches(text: &str, source: &str, count: usize, below: &str) -> bool {
+        let root = Root::remote(source.as_ref(), true, count);
+        text.parse::<Pattern>().unwrap().matches(&root, &names_of(below.as_ref()), false)
+    }
+
     #[test]
-    fn patterns_match_whole_names() {
-        let matches = |text: &str| {
-            text.parse::<Pattern>().unwrap().matches("/srv/app".as_ref(), "/srv/app/lib/a.tmp".as_ref(), false)
+    fn a_pattern_starts_below_the_source_or_spells_it() {
+        let own = ["a.tmp", "*.tmp", "lib/*", "/lib/a.tmp", "./lib/**", "lib/**/a.tmp", "{lib,x}/?.{tmp,}"];
+        let spelled = ["app/lib/a.tmp", "/app/lib/*", "/srv/app/lib/a.tmp", "srv/app/lib/*", "/srv/*/lib/a.tmp"];
+        for text in own.into_iter().chain(spelled) {
+            assert!(matches(text, "/srv/app", 1, "lib/a.tmp"), "{text}");
+        }
+        for text in ["", "/", "tmp", "/a.tmp", "a.tmp/", "app/*.tmp", "**/srv/**", "srv/**/*.tmp", "/*/app/lib/*"] {
+            assert!(!matches(text, "/srv/app", 1, "lib/a.tmp"), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_one_of_several_sources_is_matched_whole() {
+        for text in ["app/*", "**/app/**", "/srv/app/**", "*/*"] {
+            assert!(!matches(text, "/srv/app", 1, "main.c") && matches(text, "/srv/app/", 2, "main.c"), "{text}");
+        }
+        assert!(!matches("app", "app", 1, "") && matches("app", "app", 2, "") && !matches("app/**", "app", 2, ""));
+    }
+
+    #[test]
+    fn a_pattern_that_could_miss_in_silence_is_refused() {
+        for text in ["*.{{pem|key}}", r"*.\d\d\d", r"[\w]", "[[:digit:]]*", "**.key", "{a/b,c}", "[z-a]*", "/***"] {
+            assert!(text.parse::<Pattern>().is_err(), "{text}");
+        }
+        let check = |text: &str, source: &str| {
+            text.parse::<Pattern>().unwrap().check(&Root::remote(source.as_ref(), true, 1)).is_ok()
         };
-        for text in ["a.tmp", "*.tmp", "lib/*", "app/lib/a.tmp", "/lib/a.tmp", "./lib/**", "/srv/app/lib/a.tmp"] {
-            assert!(matches(text), "{text}");
-        }
-        for text in ["tmp", "/a.tmp", "a.tmp/", "app/*.tmp", "srv"] {
-            assert!(!matches(text), "{text}");
-        }
+        assert!(!check("app/.env", "srv/app/") && check("app/.env", "srv/app"));
+        assert!(check("**/app/.env", "app/") && check("app/*", "app/") && !matches("**/app/.env", "app/", 1, ".env"));
     }
 }

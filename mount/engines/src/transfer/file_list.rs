@@ -24,13 +24,19 @@ impl FileList {
             true => (text, b"\0"),
             false => (text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text), b"\r\n"),
         };
-        let mut listed = BTreeSet::new();
-        for line in text.split(|byte| ends.contains(byte)).filter(|line| !line.is_empty()).map(OsStr::from_bytes) {
-            let parts = Path::new(line).components();
-            ensure!(parts.clone().all(|part| part != Component::ParentDir), "{} contains `..`", shown(line));
-            listed.insert(PathBuf::from_iter(parts.filter(|part| matches!(part, Component::Normal(_)))));
+        let (mut listed, mut unseen) = (BTreeSet::new(), BTreeSet::new());
+        for line in text.split(|byte| ends.contains(byte)).filter(|line| !line.is_empty()) {
+            // A comment of rsync and rclone, unless a file has that name.
+            let may_be_comment = !ends_with_nul && matches!(line[0], b'#' | b';');
+            let line = Path::new(OsStr::from_bytes(line));
+            if line.components().any(|part| part == Component::ParentDir) {
+                ensure!(may_be_comment, "{} contains `..`", shown(line));
+                continue;
+            }
+            let path = PathBuf::from_iter(line.components().filter(|part| matches!(part, Component::Normal(_))));
+            unseen.extend((!may_be_comment && !path.as_os_str().is_empty()).then(|| path.clone()));
+            listed.insert(path);
         }
-        let unseen = listed.iter().filter(|path| !path.as_os_str().is_empty()).cloned().collect();
         Ok(FileList { listed, unseen: RefCell::new(unseen), is_recursive })
     }
 
@@ -70,6 +76,8 @@ mod tests {
             list.visit("d".as_ref(), true, true);
             assert_eq!(Vec::from_iter(list.take_unseen()), [Path::new("gone")]);
         }
+        let list = FileList::parse(b"# see /../docs\n; old\n#draft#", false, false).unwrap();
+        assert!(list.visit("#draft#".as_ref(), false, false) && list.take_unseen().is_empty());
         assert!(FileList::parse(b"a\nb\0", true, false).unwrap().visit("a\nb".as_ref(), false, false));
         assert!(FileList::parse(b"a\0", false, false).is_err() && FileList::parse(b"a/../b", false, false).is_err());
     }

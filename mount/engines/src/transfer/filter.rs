@@ -1,7 +1,9 @@
 //! Selects the files of `put`, `get`, `cp`, `rm` and `compare` by name, size and age.
 
-use super::exclude::Pattern;
+use super::exclude::{Pattern, Root};
+use anyhow::Result;
 use proto::Time;
+use std::cell::LazyCell;
 use std::path::Path;
 
 /// A file must pass every part. A directory is left out if it is excluded, or if no `include` can reach it.
@@ -27,18 +29,27 @@ impl Filter {
         has_bounds || !self.include.is_empty()
     }
 
-    /// `path` is the command's `source`, or starts with it.
-    pub fn excludes(&self, source: &Path, path: &Path, is_dir: bool) -> bool {
-        let is_out_of_reach = is_dir && !self.include.iter().any(|pattern| pattern.may_reach(source, path));
+    /// Fails if a pattern is ambiguous for this source.
+    pub fn check(&self, root: &Root) -> Result<()> {
+        self.include.iter().chain(&self.exclude).try_for_each(|pattern| pattern.check(root))
+    }
+
+    /// `path` is the source `root`, or starts with it.
+    pub fn excludes(&self, root: &Root, path: &Path, is_dir: bool) -> bool {
+        let below = LazyCell::new(|| root.below(path));
+        let is_out_of_reach = is_dir && !self.include.iter().any(|pattern| pattern.may_reach(root, &below));
         is_out_of_reach && !self.include.is_empty()
-            || self.exclude.iter().any(|pattern| pattern.matches(source, path, is_dir))
+            || self.exclude.iter().any(|pattern| pattern.matches(root, &below, is_dir))
     }
 
     /// Whether a file that is not excluded is selected.
-    pub fn picks(&self, source: &Path, path: &Path, size: u64, mtime: Time) -> bool {
-        let is_included = |path: &Path, is_dir| self.include.iter().any(|it| it.matches(source, path, is_dir));
-        let mut dirs = path.ancestors().skip(1).take_while(|dir| dir.starts_with(source) && *dir != source);
-        (self.include.is_empty() || is_included(path, false) || dirs.any(|dir| is_included(dir, true)))
+    pub fn picks(&self, root: &Root, path: &Path, size: u64, mtime: Time) -> bool {
+        let below = LazyCell::new(|| root.below(path));
+        let is_included = |pattern: &Pattern| {
+            pattern.matches(root, &below, false)
+                || (1..below.len()).any(|len| pattern.matches(root, &below[..len], true))
+        };
+        (self.include.is_empty() || self.include.iter().any(is_included))
             && self.min_bytes.is_none_or(|min| size >= min)
             && self.max_bytes.is_none_or(|max| size <= max)
             && self.min_mtime.is_none_or(|min| mtime >= min)
@@ -54,7 +65,7 @@ mod tests {
     fn an_include_covers_a_directory_below_the_source_but_not_the_source() {
         let picks = |pattern: &str, path: &str| {
             let filter = Filter { include: vec![pattern.parse().unwrap()], ..Filter::default() };
-            filter.picks("/etc/conf.d/".as_ref(), path.as_ref(), 0, Time::default())
+            filter.picks(&Root::remote("/etc/conf.d".as_ref(), true, 1), path.as_ref(), 0, Time::default())
         };
         assert!(picks("*.d", "/etc/conf.d/a.d") && picks("sub/", "/etc/conf.d/sub/deep/file"));
         assert!(!picks("*.d", "/etc/conf.d/file") && !picks("etc", "/etc/conf.d/file"));
@@ -62,15 +73,16 @@ mod tests {
 
     #[test]
     fn an_anchored_include_opens_no_other_directory() {
+        let root = Root::remote("/srv".as_ref(), true, 1);
         let opened = |pattern: &str| {
             let filter = Filter { include: vec![pattern.parse().unwrap()], ..Filter::default() };
-            let is_opened = |dir: &&str| !filter.excludes("/srv".as_ref(), &Path::new("/srv").join(dir), true);
+            let is_opened = |dir: &&str| !filter.excludes(&root, &Path::new("/srv").join(dir), true);
             Vec::from_iter(["", "a", "a/b", "a/b/c", "a/x", "x"].into_iter().filter(is_opened))
         };
-        for pattern in ["/a/b", "./a/b/", "/a/b/**", "/a/b/*/*.txt", "/srv/a/b/*"] {
+        for pattern in ["/a/b", "./a/b/", "/a/b/**", "/a/b/*/*.txt", "/srv/a/b/*", "/{a,y}/b"] {
             assert_eq!(opened(pattern), ["", "a", "a/b", "a/b/c"], "{pattern}");
         }
-        for pattern in ["a/b", "*.txt", "/*/b", "/{a,x}/b"] {
+        for pattern in ["a/b", "*.txt", "/**/b"] {
             assert_eq!(opened(pattern).len(), 6, "{pattern}");
         }
     }

@@ -3,6 +3,7 @@
 use super::attributes::{inherit, remote_mode};
 use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten, only_mtime};
+use super::exclude::Root;
 use super::flow::Flow;
 use super::partial::{Partial, remove_expired};
 use super::run::{Run, Scope, Source};
@@ -116,7 +117,7 @@ pub async fn get(
             let link = shown(&target);
             reporter.notice(format!("not following the symlink {link}; to write through it, name it as the target"));
         }
-        source.scope = Scope::new(&source.path, source.entry.is_dir().then_some(target.as_path()), options);
+        source.scope = Scope::new(source.scope.top.clone(), source.entry.is_dir().then_some(target.as_path()), options);
         run.mirror.keep(|| target.clone());
         get.add_tree(Item { source: Box::new(source), target, is_new }).await?;
     }
@@ -151,8 +152,11 @@ pub async fn get_one(remote: &Tree, name: &OsStr, file: &Path, reporter: &dyn Re
 /// Downloads a file that the caller has opened to exactly `target`.
 pub async fn get_entry(entry: Entry, target: &Path) -> Result<()> {
     let run = Run::new(Options::default(), &crate::report::Silent);
-    let item =
-        Item { source: Box::new(Source::named(entry, target.as_os_str())), target: target.into(), is_new: false };
+    let item = Item {
+        source: Box::new(Source::named(entry, Root::remote(target, false, 1))),
+        target: target.into(),
+        is_new: false,
+    };
     Get::new(&run).update(&item, IfNewer::Replace, &ProgressBar::hidden()).await.map(drop)
 }
 

@@ -469,7 +469,8 @@ impl<'a> Put<'a> {
         if !is_alike || !self.options.preserve {
             return Ok(None);
         }
-        let is_top_dir = source.meta.is_dir() && (source.source == source.scope.top || old.ino == self.remote.root);
+        let is_top_dir =
+            source.meta.is_dir() && (source.source == source.scope.top.path() || old.ino == self.remote.root);
         Ok(self.options.carried_mode(old.mode, source.mode()?, is_top_dir))
     }
 

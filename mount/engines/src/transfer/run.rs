@@ -1,5 +1,6 @@
 //! The state that the steps of one `put`, `get` or `cp` share, and the listing of remote sources.
 
+use super::exclude::Root;
 use super::mirror::Mirror;
 use super::own_files::{self, Exclusions};
 use super::target::Sources;
@@ -30,16 +31,16 @@ pub(super) struct Run<'a> {
 
 /// A source that the command names, and the files that must be skipped below it.
 pub(super) struct Scope {
-    pub top: PathBuf,
+    pub top: Root,
     /// `None` if both ends are remote.
     own: Option<Exclusions>,
 }
 
 impl Scope {
     /// `local` is the local end of the transfer, if that is a tree.
-    pub fn new(top: impl Into<PathBuf>, local: Option<&Path>, options: Options<'_>) -> Rc<Scope> {
+    pub fn new(top: Root, local: Option<&Path>, options: Options<'_>) -> Rc<Scope> {
         let own = local.map(|local| options.own_files.map(|files| files.below(local)).unwrap_or_default());
-        Rc::new(Scope { top: top.into(), own })
+        Rc::new(Scope { top, own })
     }
 
     pub fn is_own_path(&self, source: &Path) -> bool {
@@ -51,7 +52,7 @@ impl Scope {
     }
 
     pub fn below<'p>(&self, source: &'p Path) -> &'p Path {
-        source.strip_prefix(&self.top).unwrap_or(source)
+        source.strip_prefix(self.top.path()).unwrap_or(source)
     }
 }
 
@@ -66,13 +67,18 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub fn named(entry: Entry, path: &OsStr) -> Source {
-        Source { entry, path: path.into(), scope: Scope::new(path, None, Options::default()), ancestors: Vec::new() }
+    pub fn named(entry: Entry, top: Root) -> Source {
+        Source {
+            entry,
+            path: top.path().into(),
+            scope: Scope::new(top, None, Options::default()),
+            ancestors: Vec::new(),
+        }
     }
 
     /// Whether this is a directory that the command names, or the root of a share.
     pub fn is_top_dir(&self) -> bool {
-        self.entry.is_dir() && (self.path == self.scope.top || self.entry.attr.ino == self.entry.tree.root)
+        self.entry.is_dir() && (self.path == self.scope.top.path() || self.entry.attr.ino == self.entry.tree.root)
     }
 
     /// Marks the failure of an entry that was removed after it was listed.
@@ -82,7 +88,7 @@ impl Source {
             Err(error)
                 if !is_connection_failure(&error)
                     && !tree.is_past()
-                    && self.path != self.scope.top
+                    && self.path != self.scope.top.path()
                     && matches!(tree.linked_inode(path, attr.ino).await, Ok(None)) =>
             {
                 Err(error.context(Vanished(shown(&self.path))))
@@ -110,7 +116,9 @@ impl<'a> Run<'a> {
     async fn accept(&self, entry: Entry, count: usize) -> Result<Option<Source>> {
         let (path, name) = (entry.path.clone(), shown(&entry.path));
         let entry = self.follow(entry).await;
-        if self.options.excludes_source(path.as_ref(), entry.as_ref().is_ok_and(Entry::is_dir), count, self.reporter) {
+        let is_dir = entry.as_ref().is_ok_and(Entry::is_dir);
+        let top = Root::remote(path.as_ref(), is_dir, count);
+        if self.options.excludes_source(&top, is_dir, self.reporter)? {
             return Ok(None);
         }
         let entry = entry?;
@@ -124,11 +132,11 @@ impl<'a> Run<'a> {
             ),
             _ => bail!("{name} is not a file"),
         }
-        let is_copied = self.picks(path.as_ref(), path.as_ref(), &entry) && self.is_copyable(&entry);
-        Ok(is_copied.then(|| Source::named(entry, &path)))
+        let is_copied = self.picks(&top, top.path(), &entry) && self.is_copyable(&entry);
+        Ok(is_copied.then(|| Source::named(entry, top)))
     }
 
-    fn picks(&self, top: &Path, path: &Path, entry: &Entry) -> bool {
+    fn picks(&self, top: &Root, path: &Path, entry: &Entry) -> bool {
         entry.is_dir() || self.options.picks(top, path, entry.attr.size, entry.attr.mtime)
     }
 

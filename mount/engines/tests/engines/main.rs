@@ -3,6 +3,7 @@
 mod deltas;
 mod paths;
 mod private_files;
+mod rsync;
 mod tree_commands;
 
 use kfs_cluster::simulated::{self, cluster, trace, users};

@@ -4,6 +4,7 @@ use super::{Put, source, unreadable};
 use crate::remote::{RemoteError, is_temporary, join, umask};
 use crate::report::Vanished;
 use crate::transfer::attributes::local_mode;
+use crate::transfer::exclude::Root;
 use crate::transfer::run::{LOOP, Run, Scope};
 use crate::transfer::stream::{Stream, followed};
 use crate::transfer::unfinished::Unfinished;
@@ -47,26 +48,27 @@ impl Entry {
             _ => fs::symlink_metadata(source),
         };
         let meta = meta.with_context(|| unreadable(source))?;
-        if options.excludes_source(source, meta.is_dir(), count, run.reporter) {
+        let top = Root::local(source, meta.is_dir(), count);
+        if options.excludes_source(&top, meta.is_dir(), run.reporter)? {
             return Ok(None);
         }
         ensure!(options.recursive || !meta.is_dir(), "{name} is a directory; -r copies directories");
         ensure!(options.recursive || meta.is_file() || stream.is_some(), "{name} is not a file");
-        if !meta.is_dir() && stream.is_none() && !options.picks(source, source, meta.len(), mtime_of(&meta)) {
+        if !meta.is_dir() && stream.is_none() && !options.picks(&top, source, meta.len(), mtime_of(&meta)) {
             return Ok(None);
         }
         if meta.is_symlink() {
             run.reporter
                 .notice(format!("{name} is a symlink, so only the link is stored; -L uploads what it leads to"));
         }
-        let scope = Scope::new(source, meta.is_dir().then_some(source), options);
+        let scope = Scope::new(top, meta.is_dir().then_some(source), options);
         let (source, target) = (source.to_owned(), target.to_owned());
         Ok(Some(Entry { source, meta, stream, target, is_new: false, scope, ancestors: Vec::new() }))
     }
 
     /// Marks the failure of an entry that was removed after it was listed.
     pub fn unless_vanished<T>(&self, result: Result<T>) -> Result<T> {
-        if self.source == self.scope.top { result } else { unless_vanished(&self.source, result) }
+        if self.source == self.scope.top.path() { result } else { unless_vanished(&self.source, result) }
     }
 
     pub fn mode(&self) -> Result<u32> {
