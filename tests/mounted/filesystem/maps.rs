@@ -3,7 +3,7 @@
 use crate::{mounted, shared};
 use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -113,6 +113,26 @@ fn msync_stores_mapped_writes_on_the_server() {
     assert!(mtime.elapsed().unwrap_or_default() < Duration::from_secs(3600));
     mount.kill().unwrap();
     assert_eq!(&fs::read(other.join("file")).unwrap()[100..107], b"durable");
+}
+
+/// On ext4 a store sets the time, and writing the page out does not.
+#[test]
+fn a_time_that_is_set_while_a_mapping_is_dirty_is_kept() {
+    let mount = mounted("maps-time");
+    let path = mount.join("file");
+    fs::write(&path, [b'.'; 8192]).unwrap();
+    // In another process, because a fork of this one would write the pages out early.
+    let script = "import mmap, os, sys
+with open(sys.argv[1], 'r+b') as file: pages = mmap.mmap(file.fileno(), 0)
+pages[:6] = b'mapped'
+os.utime(sys.argv[1], (1000, 1000))
+pages.close()";
+    shared().shell(r#"python3 -c "$1" "$2""#).arg(script).arg(&path).finish().unwrap();
+    let other = shared().mount("maps-time").unwrap();
+    for path in [path, other.join("file")] {
+        assert_eq!(&fs::read(&path).unwrap()[..7], b"mapped.");
+        assert_eq!(fs::metadata(&path).unwrap().mtime(), 1000);
+    }
 }
 
 /// Detects a loss reliably only when run alone. If a concurrent test forks, its child's exit flushes the mapping.

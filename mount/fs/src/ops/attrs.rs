@@ -105,6 +105,11 @@ impl Fs {
             }
             volume.writer().before_truncate(ino, timeout).await?;
         } else {
+            // The kernel sends a mapping's pages as late as at munmap, and that write would replace the time. During a
+            // truncation it holds them back, so waiting there would deadlock.
+            if change.mtime.is_some() && volume.writer().file(ino).is_some_and(|file| file.may_have_dirty_pages()) {
+                timeout.wait(self.inner.kernel.drop_pages(ino)).await?;
+            }
             volume.writer().before_publishing(ino, timeout).await?;
         }
         if change.atime.is_some() {

@@ -97,6 +97,9 @@ impl Fs {
         {
             handle.keep_write_access(self.client().write_access(handle.ino()));
             handle.set_writable();
+            if flags & libc::O_ACCMODE == libc::O_RDWR {
+                handle.file().set_mappable();
+            }
         }
     }
 

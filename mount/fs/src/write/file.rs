@@ -56,6 +56,8 @@ pub struct State {
     pub(super) bypassing: u32,
     /// The handles that are open for writing.
     pub(super) writers: u32,
+    /// Whether the file has had a handle that allows a shared, writable memory mapping.
+    is_mappable: bool,
     /// Set from the first writable handle until the last is closed and all writes are acknowledged.
     pub(super) is_unfinished: bool,
     /// The sequence number of the last truncation that was accepted without a delegation.
@@ -212,6 +214,7 @@ impl File {
                 handles: 0,
                 bypassing: 0,
                 writers: 0,
+                is_mappable: false,
                 is_unfinished: false,
                 undelegated_truncation: None,
                 unsent_access: None,
@@ -277,6 +280,16 @@ impl File {
 
     pub fn has_writers(&self) -> bool {
         self.state().writers > 0
+    }
+
+    pub fn set_mappable(&self) {
+        self.state().is_mappable = true;
+    }
+
+    /// Whether the kernel may hold written pages that it has not sent.
+    pub fn may_have_dirty_pages(&self) -> bool {
+        let state = self.state();
+        state.is_mappable && state.writers > 0
     }
 
     pub fn set_undelegated_truncation(&self, order: u64) {
