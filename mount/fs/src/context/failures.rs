@@ -64,8 +64,15 @@ impl FailureCursor {
 #[derive(Default)]
 pub struct Losses {
     failures: Mutex<Failures>,
-    /// The latest losses in words, oldest first.
-    notes: Mutex<VecDeque<Note>>,
+    notes: Mutex<Notes>,
+}
+
+#[derive(Default)]
+struct Notes {
+    /// Oldest first; at most [`MAX_NOTES`].
+    kept: VecDeque<Note>,
+    /// The notes that were dropped before a flush reported them.
+    dropped: u64,
 }
 
 struct Note {
@@ -82,24 +89,39 @@ impl Note {
     }
 }
 
-fn push_note(notes: &mut VecDeque<Note>, note: Note) {
-    notes.push_back(note);
-    if notes.len() > MAX_NOTES {
-        notes.pop_front();
+impl Notes {
+    fn push(&mut self, note: Note) {
+        if self.kept.len() == MAX_NOTES {
+            let oldest = self.kept.iter().position(|note| note.is_reported).unwrap_or(0);
+            self.dropped += u64::from(self.kept.remove(oldest).is_some_and(|note| !note.is_reported));
+        }
+        self.kept.push_back(note);
+    }
+
+    fn describe_dropped(&self) -> Option<String> {
+        (self.dropped > 0).then(|| format!("earlier losses are named only in the mount's log ({})", self.dropped))
+    }
+
+    fn unreported(&self) -> Vec<String> {
+        let kept = self.kept.iter().filter(|note| !note.is_reported).map(|note| note.what.clone());
+        kept.chain(self.describe_dropped()).collect()
     }
 }
 
-/// Older losses remain only in the log.
-const MAX_NOTES: usize = 64;
+/// Older losses are only counted, so a program that repeats its failed write can no longer withdraw them.
+const MAX_NOTES: usize = 1024;
+
+/// The most notes that the status shows.
+const MAX_DESCRIBED: usize = 64;
 
 impl Losses {
     /// Adds a loss in words. Returns `false` if it is listed already and not reported yet.
     pub(super) fn note(&self, what: &str) -> bool {
         let mut notes = lock(&self.notes);
-        notes.retain(|note| note.what != what || !note.is_reported);
-        let is_new = notes.iter().all(|note| note.what != what);
+        notes.kept.retain(|note| note.what != what || !note.is_reported);
+        let is_new = notes.kept.iter().all(|note| note.what != what);
         if is_new {
-            push_note(&mut notes, Note { what: what.to_owned(), incomplete: None, is_reported: false });
+            notes.push(Note { what: what.to_owned(), incomplete: None, is_reported: false });
         }
         is_new
     }
@@ -107,14 +129,14 @@ impl Losses {
     /// Adds one reason to call a file incomplete.
     pub(crate) fn note_incomplete(&self, ino: Ino, what: String) {
         let mut notes = lock(&self.notes);
-        let earlier = notes.iter().position(|note| note.is_about(ino)).and_then(|at| notes.remove(at));
+        let earlier = notes.kept.iter().position(|note| note.is_about(ino)).and_then(|at| notes.kept.remove(at));
         let reasons = earlier.filter(|note| !note.is_reported).and_then(|note| note.incomplete).map_or(0, |(_, n)| n);
-        push_note(&mut notes, Note { what, incomplete: Some((ino, reasons + 1)), is_reported: false });
+        notes.push(Note { what, incomplete: Some((ino, reasons + 1)), is_reported: false });
     }
 
     /// Removes this many reasons to call a file incomplete, and the note with the last one.
     pub(crate) fn withdraw(&self, ino: Ino, reasons: u64) {
-        lock(&self.notes).retain_mut(|note| match &mut note.incomplete {
+        lock(&self.notes).kept.retain_mut(|note| match &mut note.incomplete {
             Some((of, left)) if *of == ino => {
                 *left = left.saturating_sub(reasons);
                 *left > 0
@@ -125,7 +147,7 @@ impl Losses {
 
     /// Replaces the words of the notes on incomplete files, whose paths may have changed.
     pub(crate) fn reword(&self, describe: impl Fn(Ino) -> String) {
-        for note in lock(&self.notes).iter_mut() {
+        for note in &mut lock(&self.notes).kept {
             if let Some((ino, _)) = note.incomplete {
                 note.what = describe(ino);
             }
@@ -133,26 +155,32 @@ impl Losses {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.count() == 0 && lock(&self.notes).is_empty()
+        let is_empty = |notes: &Notes| notes.kept.is_empty() && notes.dropped == 0;
+        self.count() == 0 && is_empty(&lock(&self.notes))
     }
 
     /// The latest losses in words.
     pub fn described(&self) -> Vec<String> {
-        lock(&self.notes).iter().map(|note| note.what.clone()).collect()
+        let notes = lock(&self.notes);
+        let latest = notes.kept.iter().skip(notes.kept.len().saturating_sub(MAX_DESCRIBED));
+        notes.describe_dropped().into_iter().chain(latest.map(|note| note.what.clone())).collect()
     }
 
     /// What [`Self::take_unreported`] would return.
     #[doc(hidden)]
     pub fn unreported(&self) -> Vec<String> {
-        lock(&self.notes).iter().filter(|note| !note.is_reported).map(|note| note.what.clone()).collect()
+        lock(&self.notes).unreported()
     }
 
-    /// Those of [`Self::described`] that are new since the last call.
+    /// The losses in words that are new since the last call.
     pub fn take_unreported(&self) -> Vec<String> {
         // Each failure has a note too.
         let _ = self.report();
-        let take = |note: &mut Note| (!std::mem::replace(&mut note.is_reported, true)).then(|| note.what.clone());
-        lock(&self.notes).iter_mut().filter_map(take).collect()
+        let mut notes = lock(&self.notes);
+        let unreported = notes.unreported();
+        notes.kept.iter_mut().for_each(|note| note.is_reported = true);
+        notes.dropped = 0;
+        unreported
     }
 
     /// Records a failure for the volume, and returns it for the file's own record.
@@ -172,7 +200,7 @@ impl Losses {
     }
 
     pub fn has_unreported(&self) -> bool {
-        lock(&self.failures).unreported().is_some() || lock(&self.notes).iter().any(|note| !note.is_reported)
+        lock(&self.failures).unreported().is_some() || !self.unreported().is_empty()
     }
 
     /// Fails if there has been a failure since the last call.
@@ -201,5 +229,35 @@ mod tests {
         assert!(losses.since(0).is_some() && losses.since(losses.count()).is_none());
         assert!(losses.has_unreported() && losses.report().is_err());
         assert!(!losses.has_unreported() && losses.report().is_ok());
+    }
+
+    /// The writes to this many files fail, and are then repeated.
+    fn fail_and_repeat(losses: &Losses, files: usize) {
+        let inos = (1..=files as u64).map(Ino);
+        inos.clone().for_each(|ino| losses.note_incomplete(ino, format!("file {}", ino.0)));
+        assert!(losses.described().len() <= MAX_DESCRIBED + 1);
+        inos.for_each(|ino| losses.withdraw(ino, 1));
+    }
+
+    #[test]
+    fn later_failures_do_not_hide_a_loss() {
+        for (files, expected) in [(MAX_NOTES - 1, "table"), (MAX_NOTES, "only in the mount's log (1)")] {
+            let losses = Losses::default();
+            losses.note("table");
+            fail_and_repeat(&losses, files);
+            assert!(losses.has_unreported() && !losses.is_empty());
+            let reported = losses.take_unreported();
+            assert!(matches!(&reported[..], [only] if only.ends_with(expected)), "{reported:?}");
+            assert!(!losses.has_unreported());
+        }
+    }
+
+    #[test]
+    fn reported_losses_make_way_without_failing_a_flush() {
+        let losses = Losses::default();
+        (0..MAX_NOTES).for_each(|number| assert!(losses.note(&number.to_string())));
+        assert_eq!(losses.take_unreported().len(), MAX_NOTES);
+        fail_and_repeat(&losses, MAX_NOTES);
+        assert!(!losses.has_unreported());
     }
 }
