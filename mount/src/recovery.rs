@@ -52,7 +52,9 @@ pub async fn replay_periodically(client: Client, login: Login) {
         let Some(left) = orphaned_journals(&client, &login).await else { continue };
         if let Some(journal) = left.iter().find(|journal| before.contains(journal) && !tried.contains(journal)) {
             match replay(&client, login.clone(), REPLAY_TIMEOUT).await {
-                Ok(()) => {
+                // A later scan tries again, because the disk may have space by then.
+                Ok(Replayed::WithUnsavedConflicts) => {}
+                Ok(Replayed::Completely) => {
                     let all = left.clone();
                     let report = move || {
                         Vec::from_iter(removed_journals(all).into_iter().inspect(|journal| log_replay(journal)))
@@ -99,14 +101,20 @@ fn log_replay(journal: &Path) {
     }
 }
 
-async fn replay(mount: &Client, login: Login, limit: Duration) -> anyhow::Result<()> {
+enum Replayed {
+    Completely,
+    WithUnsavedConflicts,
+}
+
+async fn replay(mount: &Client, login: Login, limit: Duration) -> anyhow::Result<Replayed> {
     let config = tokio::task::spawn_blocking(move || login.connect()).await??;
     // Connecting adopts the journals that no other client holds.
     let client = Client::connect(config).await?;
     client.drain(limit).await;
     client.interrupted_files().into_iter().for_each(|ino| mount.set_interrupted(ino, true));
     let left = client.unanswered();
+    let saved = client.save_conflicts().await;
     client.close().await;
     anyhow::ensure!(left.is_empty(), ConnectError::Left { error: CallError::TimedOut { waited: limit } });
-    Ok(())
+    Ok(if saved.is_ok() { Replayed::Completely } else { Replayed::WithUnsavedConflicts })
 }

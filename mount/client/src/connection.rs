@@ -200,8 +200,12 @@ impl Connection {
         self.retention.journal().is_some_and(|journal| journal.is_nearly_full())
     }
 
-    pub async fn save_conflicts(&self) {
-        self.retention.save_conflicts().await;
+    pub async fn save_conflicts(&self) -> std::io::Result<()> {
+        self.retention.save_conflicts().await
+    }
+
+    pub fn unsaved_conflicts(&self) -> Option<String> {
+        self.retention.save_error()
     }
 
     pub async fn close(&self) {
@@ -220,7 +224,8 @@ impl Connection {
 
     /// Closes without telling the server, so that a successor inherits the reservations and delegations.
     async fn close_locally(&self) {
-        self.retention.save_conflicts().await;
+        // The journal keeps what cannot be saved, for the next client.
+        let _ = self.retention.save_conflicts().await;
         self.stop_tasks();
         // This fails every pending request. Changes that are not known to be applied stay in the journal.
         self.session.close();

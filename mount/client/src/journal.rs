@@ -28,6 +28,7 @@ use super::core::incomplete::written_file;
 use super::types::{CallError, ConnectError, JournalConfig, JournalStatus, describe};
 use bytes::Bytes;
 use file::{Content, JournalFile, Pending, Request};
+use kfs_sys::text::shown;
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::message::{Ended, Op, Open};
@@ -481,22 +482,21 @@ impl Journal {
     }
 
     /// Saves a rejected change as an encrypted conflict file, and logs a warning.
-    pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
-        let what = self.describe(journaled, op);
-        match self.keep_conflict(journaled) {
-            Ok(path) => {
-                tracing::warn!(
-                    "could not {what} ({reason}); the change is saved as a conflict in {}; retrieve it with `kfs \
-                     recover`",
-                    path.display()
-                );
-                self.done(journaled);
-            }
-            // The change stays in its journal, and the next start tries again.
-            Err(error) => {
-                tracing::warn!("could not {what} ({reason}), and cannot save the change as a conflict: {error}");
-            }
-        }
+    ///
+    /// # Errors
+    /// The file cannot be written. The change then stays in its journal.
+    pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) -> io::Result<()> {
+        let path = self.keep_conflict(journaled).map_err(|error| {
+            let advice = format!("make {} writable, or free space there", shown(&self.dir));
+            io::Error::new(error.kind(), format!("rejected changes cannot be saved as conflicts: {error}; {advice}"))
+        })?;
+        tracing::warn!(
+            "could not {} ({reason}); the change is saved as a conflict in {}; retrieve it with `kfs recover`",
+            self.describe(journaled, op),
+            path.display()
+        );
+        self.done(journaled);
+        Ok(())
     }
 
     /// Reads a chunk from any of the journal files.

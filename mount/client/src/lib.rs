@@ -545,8 +545,16 @@ impl Client {
     }
 
     /// Returns once the changes that the server has refused so far are saved as conflicts.
-    pub async fn save_conflicts(&self) {
-        self.inner.save_conflicts().await;
+    ///
+    /// # Errors
+    /// The disk refuses some. They stay in the journal, and the client keeps trying.
+    pub async fn save_conflicts(&self) -> std::io::Result<()> {
+        self.inner.save_conflicts().await
+    }
+
+    /// Why conflicts cannot be saved at present.
+    pub fn unsaved_conflicts(&self) -> Option<String> {
+        self.inner.unsaved_conflicts()
     }
 
     /// The cluster's topic prefix.

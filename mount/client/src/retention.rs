@@ -1,7 +1,7 @@
 //! Keeps the copy of a change, in the journal or in memory, until a server has it on disk or rejects it.
 //!
 //! A rejected change that no caller can be told of is saved as a conflict. Each conflict is a synced file and an outage
-//! can leave thousands, so a separate task writes them.
+//! can leave thousands, so a separate task writes them. It retries those that the disk refuses.
 
 use super::core::incomplete::NO_SESSION;
 use super::core::{Action, Entry, Journaled, is_buffered_write};
@@ -14,7 +14,9 @@ use proto::chunk::ChunkName;
 use proto::message::{Op, Outcome, Upload};
 use proto::mutex::lock;
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The conflict reason for a write under a lost lock, which is never replayed in another session.
@@ -27,13 +29,17 @@ pub const EARLIER_WRITE_LOST: &str = "an earlier write to the file may be lost";
 /// acknowledgement lifts the binding.
 pub const PROVISIONAL: SessionId = SessionId([0xff; 16]);
 
+const SAVE_RETRY: Duration = Duration::from_secs(5);
+
 pub struct Retention {
     journal: Option<Arc<Journal>>,
     uploader: Arc<Uploader>,
     /// Conflicts to save, in order. The journal holds each of them, which bounds the queue.
     conflicts: Mutex<VecDeque<Refused>>,
     queued: Notify,
-    saving: tokio::sync::Mutex<()>,
+    saving: Arc<tokio::sync::Mutex<()>>,
+    /// Why the last attempt left conflicts in the queue.
+    save_error: Mutex<Option<String>>,
 }
 
 struct Refused {
@@ -44,7 +50,8 @@ struct Refused {
 
 impl Retention {
     pub fn new(journal: Option<Arc<Journal>>, uploader: Arc<Uploader>) -> Retention {
-        Retention { journal, uploader, conflicts: Mutex::default(), queued: Notify::new(), saving: Default::default() }
+        let (conflicts, queued, saving, save_error) = Default::default();
+        Retention { journal, uploader, conflicts, queued, saving, save_error }
     }
 
     pub fn journal(&self) -> Option<&Journal> {
@@ -139,20 +146,52 @@ impl Retention {
     pub async fn run(self: Arc<Self>) {
         loop {
             self.queued.notified().await;
-            self.save_conflicts().await;
+            while self.save_conflicts().await.is_err() {
+                tokio::time::sleep(SAVE_RETRY).await;
+            }
         }
     }
 
     /// Returns once all queued conflicts are saved.
-    pub async fn save_conflicts(&self) {
-        let Some(journal) = &self.journal else { return };
-        let _saving = self.saving.lock().await;
-        loop {
-            let Some(Refused { journaled, op, reason }) = lock(&self.conflicts).pop_front() else { return };
-            let journal = Arc::clone(journal);
-            // After a panic, the next mount saves the conflict.
-            let _ = proto::task::offload(move || journal.conflict(journaled, &op, &reason)).await;
+    ///
+    /// # Errors
+    /// Some cannot be saved. They stay queued.
+    pub async fn save_conflicts(self: &Arc<Self>) -> io::Result<()> {
+        let Some(journal) = self.journal.clone() else { return Ok(()) };
+        let saving = Arc::clone(&self.saving).lock_owned().await;
+        if lock(&self.conflicts).is_empty() {
+            return Ok(());
         }
+        let this = Arc::clone(self);
+        // The work holds the lock, because it continues if this call is cancelled.
+        let save = move || {
+            let _saving = saving;
+            this.save_queued(&journal)
+        };
+        proto::task::offload(save).await?
+    }
+
+    /// Why conflicts cannot be saved at present.
+    pub fn save_error(&self) -> Option<String> {
+        lock(&self.save_error).clone()
+    }
+
+    fn save_queued(&self, journal: &Journal) -> io::Result<()> {
+        let (mut unsaved, mut result) = (VecDeque::new(), Ok(()));
+        let next = || lock(&self.conflicts).pop_front();
+        while let Some(refused) = next() {
+            if let Err(error) = journal.conflict(refused.journaled, &refused.op, &refused.reason) {
+                unsaved.push_back(refused);
+                result = Err(error);
+            }
+        }
+        lock(&self.conflicts).extend(unsaved);
+        let error = result.as_ref().err().map(io::Error::to_string);
+        let earlier = std::mem::replace(&mut *lock(&self.save_error), error.clone());
+        if let (None, Some(error)) = (earlier, error) {
+            tracing::warn!("{error}");
+        }
+        result
     }
 
     /// Keeps the copy of an acknowledged change, with what the next mount would need to replay it.

@@ -1,5 +1,6 @@
 //! Handles the journals that earlier mounts left for shares, without waiting for someone to use those shares.
 
+use anyhow::Context;
 use kfs_client::{AccountError, CallError, Client, ConnectError, JournalConfig, unheld_journals};
 use proto::message::ShareInfo;
 use std::io;
@@ -38,8 +39,7 @@ pub async fn watch(
             && !unheld.is_empty()
             && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))
         {
-            // No mount writes to an unfinished share. It may be created again, so its key must not be pinned.
-            for share in shares.iter().filter(|share| share.is_committed || share.role.is_none()) {
+            for share in shares.iter().filter(|share| may_have_journals(share)) {
                 if let Err(error) = settle(&home, share, &journals).await {
                     tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
                     settled = None;
@@ -63,23 +63,53 @@ async fn list_unheld(dir: PathBuf) -> io::Result<Vec<PathBuf>> {
     }
 }
 
+/// No mount writes to an unfinished share. It may be created again, so its key must not be pinned.
+fn may_have_journals(share: &ShareInfo) -> bool {
+    share.is_committed || share.role.is_none()
+}
+
+/// [`settle`] for all shares.
+///
+/// # Errors
+/// A journal cannot be replayed, or its conflicts cannot be saved.
+pub async fn settle_all(home: &Client, shares: &[ShareInfo], journals: &JournalConfig) -> anyhow::Result<()> {
+    if list_unheld(journals.dir.clone()).await?.is_empty() {
+        return Ok(());
+    }
+    // Without a share's keys, this mount cannot have written to it.
+    for share in shares.iter().filter(|share| may_have_journals(share) && home.share_keys(share).is_ok()) {
+        let context = || format!("cannot replay the journal of the share {:?}", share.name);
+        if let Some(unsaved) = settle(home, share, journals).await.with_context(context)? {
+            return Err(unsaved.into());
+        }
+    }
+    Ok(())
+}
+
 /// Replays the journals that earlier mounts left for a share. For a former member, saves their changes as conflicts.
-pub async fn settle(home: &Client, share: &ShareInfo, journals: &JournalConfig) -> Result<(), AccountError> {
+/// Returns why conflicts could not be saved, if some remain in a journal.
+pub async fn settle(
+    home: &Client,
+    share: &ShareInfo,
+    journals: &JournalConfig,
+) -> Result<Option<io::Error>, AccountError> {
     let (keys, client, config, is_former) =
         (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
     let needs_replay = spawn_blocking(move || {
         let is_left = client.has_orphaned_journals(&keys, &config);
         if is_left && is_former {
-            client.abandon_journals(&keys, &config);
+            client.abandon_journals(&keys, &config)?;
         }
-        is_left && !is_former
+        io::Result::Ok(is_left && !is_former)
     });
-    if !needs_replay.await.unwrap_or(false) {
-        return Ok(());
+    match needs_replay.await.unwrap_or(Ok(false)) {
+        Ok(true) => {}
+        result => return Ok(result.err()),
     }
     let (client, waited) = (home.open_share(share.namespace, Some(journals.clone())).await?, home.timeout());
     client.drain(waited).await;
     let is_done = client.unanswered().is_empty();
+    let unsaved = client.save_conflicts().await.err();
     client.close().await;
-    if is_done { Ok(()) } else { Err(ConnectError::Left { error: CallError::TimedOut { waited } }.into()) }
+    if is_done { Ok(unsaved) } else { Err(ConnectError::Left { error: CallError::TimedOut { waited } }.into()) }
 }

@@ -5,7 +5,9 @@
 
 use super::journals;
 use futures_util::future::join_all;
-use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit};
+use kfs_client::{
+    AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit, describe_inode,
+};
 use kfs_engines::remote::place::{is_visible, share_path};
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
@@ -13,7 +15,7 @@ use proto::NamespaceId;
 use proto::message::ShareInfo;
 use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -209,6 +211,16 @@ impl Volumes {
         Ok(timeout.wait(self.wait_for_closing()).await?)
     }
 
+    /// Saves the rejected changes as conflicts, including those that closed shares have left in their journals.
+    pub async fn save_conflicts(&self) -> anyhow::Result<()> {
+        let saved = join_all(self.all().iter().map(|fs| fs.client().save_conflicts())).await;
+        saved.into_iter().collect::<Result<(), _>>()?;
+        match &self.journals {
+            Some(config) => journals::settle_all(self.home(), &self.shares(), config).await,
+            None => Ok(()),
+        }
+    }
+
     /// Whether an ended mount of this user has left changes that no client has replayed yet.
     pub async fn has_orphaned_journals(&self) -> anyhow::Result<bool> {
         let Some(journals) = &self.journals else { return Ok(false) };
@@ -331,7 +343,7 @@ impl Volumes {
             let limit = if rank < KEPT_OPEN { LONG_IDLE } else { SHORT_IDLE };
             let is_due = |(fs, used): &mut (Fs, Instant)| {
                 // The next `kfs flush` must still find a failed write.
-                let is_idle = || fs.is_idle() && !fs.losses().has_unreported();
+                let is_idle = || fs.is_idle() && !fs.losses().has_unreported() && fs.client().lost_changes() == 0;
                 is_revoked || used.elapsed() > limit && is_idle() && !self.home().is_offline()
             };
             let Ok(gate) = slot.gate.clone().try_lock_owned() else { continue };
@@ -349,23 +361,37 @@ impl Volumes {
     }
 
     async fn abandon(&self, fs: &Fs) {
+        fs.losses().take_unreported().iter().for_each(|what| self.inherit_loss(fs, what));
         let buffered = fs.take_buffered_writes();
         fs.client().clone().close().await;
         self.save(fs, buffered, true).await;
     }
 
     async fn save(&self, fs: &Fs, buffered: Vec<BufferedWrite>, with_journal: bool) {
-        let (Some(config), client) = (self.journals.clone(), fs.client().clone()) else { return };
-        // The journal logs each change that it saves or fails to save.
-        let _ = tokio::task::spawn_blocking(move || {
-            if !buffered.is_empty() {
-                client.abandon_writes(&buffered, &config);
+        let written = BTreeSet::from_iter(buffered.iter().map(|write| write.ino));
+        let (config, client) = (self.journals.clone(), fs.client().clone());
+        let saving = tokio::task::spawn_blocking(move || {
+            let config = config?;
+            let lost = if buffered.is_empty() { BTreeSet::new() } else { client.abandon_writes(&buffered, &config) };
+            // The next flush tries again.
+            if with_journal && let Err(error) = client.abandon_journals(client.keys(), &config) {
+                tracing::warn!("{error}");
             }
-            if with_journal {
-                client.abandon_journals(client.keys(), &config);
-            }
-        })
-        .await;
+            Some(lost)
+        });
+        for ino in saving.await.ok().flatten().unwrap_or(written) {
+            let file = describe_inode(ino, |ino| fs.client().names().path(ino));
+            let reason = "access was revoked, and the state directory cannot be written";
+            self.inherit_loss(fs, &format!("{file} lacks a change that could not be saved: {reason}"));
+        }
+    }
+
+    /// Lists a loss of a volume that is closing with those of the root, where the next flush finds it.
+    fn inherit_loss(&self, fs: &Fs, what: &str) {
+        match fs.client().namespace().is_share() {
+            true => self.root.note_loss(&format!("in {:?}: {what}", self.path(fs))),
+            false => self.root.note_loss(what),
+        }
     }
 
     pub fn share(&self, namespace: NamespaceId) -> Option<ShareInfo> {

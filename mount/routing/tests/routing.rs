@@ -105,6 +105,24 @@ fn a_reader_cannot_write_and_a_former_member_cannot_read() {
 }
 
 #[test]
+fn a_loss_outlasts_the_access_to_its_share() {
+    with_cluster(async |cluster, dir| {
+        share_club(cluster, dir, Role::Writer).await?;
+        let mount = Mount::of(cluster, User::Bob, "/").await?;
+        let file = mount.find("Shared/alice/club/e").await?;
+        mount.router.nearest(file).lose_mapped_write(file, 5);
+
+        let alice = cluster.connect(User::Alice).await?;
+        members::revoke(&alice, OsStr::new("/Documents/club"), user_name(User::Bob)).await?;
+        sleep_ms(60_000).await;
+        assert_eq!(mount.volumes.all().len(), 1);
+        let losses = mount.volumes.root().losses().take_unreported();
+        assert!(matches!(&losses[..], [loss] if loss.contains("club") && loss.contains("mapping")), "{losses:?}");
+        Ok(())
+    });
+}
+
+#[test]
 fn an_idle_share_closes_and_opens_again() {
     with_cluster(async |cluster, _| {
         let mount = Mount::of(cluster, User::Bob, "/").await?;

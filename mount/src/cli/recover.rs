@@ -62,8 +62,10 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
     let shares = remote.client.shares().await?;
     for share in shares.iter().filter(|share| share.role.is_none()) {
-        if let Err(error) = settle(&remote.client, share, &JournalConfig::new(journals.clone(), 0)).await {
-            proto::errln!("kfs: {error}");
+        match settle(&remote.client, share, &JournalConfig::new(journals.clone(), 0)).await {
+            Ok(None) => {}
+            Ok(Some(unsaved)) => proto::errln!("kfs: {unsaved}"),
+            Err(error) => proto::errln!("kfs: {error}"),
         }
     }
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;

@@ -49,13 +49,13 @@ async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdent
     let (all, wait_limit) = (volumes.all(), volumes.root().client().patience().without_timeout());
     let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&wait_limit))).await;
     volumes.fsync_all(&wait_limit).await?;
-    join_all(all.iter().map(|fs| fs.client().save_conflicts())).await;
+    let saved = volumes.save_conflicts().await;
     losses.scan().await?;
-    let conflicts = check_conflicts(volumes.clone(), caller).await;
+    let conflicts = saved.and(check_conflicts(volumes.clone(), caller).await);
     let lost = losses.take_unreported();
     if !lost.is_empty() {
         let mut listed = lost[..lost.len().min(MAX_LISTED)].join("\n  ");
-        listed.extend((lost.len() > MAX_LISTED).then_some("\n  and more, which `kfs status` lists"));
+        listed.extend((lost.len() > MAX_LISTED).then_some("\n  and more, which the mount's log names"));
         let conflicts = conflicts.err().map(|error| format!("{error:#}. Also, ")).unwrap_or_default();
         bail!("{conflicts}a change has failed since the last flush; check these files and repeat it:\n  {listed}");
     }

@@ -89,11 +89,11 @@ impl LossFinder {
         Ok(())
     }
 
-    /// The latest losses of the root and the open shares.
+    /// The latest losses of the root and the open shares, and their conflicts that cannot be saved.
     pub fn all(&self) -> Vec<String> {
         // A loss that the user has seen must not wait for the next scan to survive a kill.
         self.update_copy();
-        self.of_each_volume(|fs| fs.losses().described())
+        self.of_each_volume(|fs| fs.losses().described().into_iter().chain(fs.client().unsaved_conflicts()).collect())
     }
 
     /// The losses since the last call.

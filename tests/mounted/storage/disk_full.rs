@@ -1,10 +1,14 @@
 //! Full disks under a mount's journal and under the server.
 
 use crate::executable;
+use bytes::Bytes;
 use harness::broker::Broker;
 use harness::cluster::{Mount, READY_BOUND};
 use harness::tree::Random;
 use harness::{Cluster, run, sh};
+use mount::client::{JournalConfig, RequestOptions};
+use proto::message::{Delete, Op};
+use proto::{Name, SessionId};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -68,6 +72,41 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     assert_whole(again.path(), 0..31);
     fs::write(again.join("file31"), content(31)).unwrap();
     assert_whole(other.path(), 0..32);
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn flushes_fail_while_a_conflict_cannot_be_saved() {
+    let cluster = Cluster::start(&executable()).expect("the cluster starts");
+    cluster.user_add("cramped").unwrap();
+    let disk = small_disk(&cluster, "small-state", "300k");
+    let kfs = |args: &[&str]| cluster.kfs("cramped", args).env("XDG_STATE_HOME", &disk);
+    // A write that is bound to a dead session becomes a conflict, like one under a lost lock.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let journal = JournalConfig::new(disk.join("kfs"), 1 << 20);
+    let client = runtime.block_on(cluster.client_with("cramped", Some(journal))).unwrap();
+    sh(&disk, "cat /dev/zero > ballast || true", &[]).unwrap();
+    runtime.block_on(async {
+        let options =
+            RequestOptions { time: client.now(), only_in: Some(SessionId::random()), local: None, known: None };
+        let unlink = Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"rejected").unwrap() });
+        client.submit_on(options, unlink, Bytes::new()).await.expect_err("it is not sent");
+        client.close().await;
+    });
+
+    let mount = journaling_on(&disk, &cluster, "cramped", "journal=4M");
+    for _ in 0..2 {
+        let flush = kfs(&["flush"]).arg(mount.path()).run().unwrap();
+        assert!(flush.code() == 1 && flush.stderr.contains("cannot be saved as conflicts"), "{flush:?}");
+    }
+    let status = kfs(&["status"]).arg(mount.path()).run().unwrap().text();
+    assert!(status.contains("cannot be saved as conflicts"), "{status}");
+
+    fs::remove_file(disk.join("ballast")).unwrap();
+    let is_saved = || kfs(&["recover"]).finish().unwrap().text().contains("rejected").then_some(());
+    run::wait_for("the mount to save the conflict", READY_BOUND, is_saved).unwrap();
+    fs::remove_dir_all(disk.join("kfs/conflicts")).unwrap();
+    kfs(&["flush"]).arg(mount.path()).finish().unwrap();
 }
 
 /// A server on a small disk of its own, on which something else takes up `taken` bytes.

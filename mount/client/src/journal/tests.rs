@@ -259,12 +259,12 @@ fn a_refusal_survives_a_restart_until_its_conflict_is_saved() {
     // A file blocks the creation of the conflicts directory.
     let conflicts = dir.dir.path().join("kfs").join(CONFLICTS);
     fs::write(&conflicts, "").expect("writable");
-    journal.conflict(kept, &unlink("a"), "refused");
+    journal.conflict(kept, &unlink("a"), "refused").expect_err("has no directory");
     drop(journal);
     let (next, adopted) = dir.open();
     assert!(adopted.entries[0].is_refused);
     fs::remove_file(&conflicts).expect("is there");
-    next.conflict(adopted.entries[0].journaled, &unlink("a"), "refused");
+    next.conflict(adopted.entries[0].journaled, &unlink("a"), "refused").expect("is saved");
     drop(next);
     assert!(dir.open().1.entries.is_empty());
     assert_eq!(fs::read_dir(&conflicts).expect("a directory").count(), 1);
@@ -302,7 +302,7 @@ fn a_chunk_is_kept_until_the_request_that_references_it_is_done() {
     let (next, adopted) = dir.open();
     assert_eq!(adopted.entries.len(), 1);
     assert_eq!(next.content(&name), Some(content));
-    next.conflict(adopted.entries[0].journaled, &adopted.entries[0].op, "the file is gone");
+    next.conflict(adopted.entries[0].journaled, &adopted.entries[0].op, "the file is gone").expect("is saved");
     assert_eq!(next.content(&name), None);
     let _ = entry;
     let kept: Vec<_> = fs::read_dir(dir.dir.path().join("kfs").join(CONFLICTS)).expect("made").collect();

@@ -9,6 +9,8 @@ use bytes::Bytes;
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{FileKind, Op, Upload, WriteAt};
+use std::collections::BTreeSet;
+use std::io;
 
 const REASON: &str = "access was revoked";
 
@@ -42,26 +44,30 @@ impl Client {
     }
 
     /// Saves all changes in the orphaned journals of the share with these keys as conflicts.
-    pub fn abandon_journals(&self, keys: &ContentKeys, config: &JournalConfig) {
+    ///
+    /// # Errors
+    /// Some cannot be saved, and stay in their journals.
+    pub fn abandon_journals(&self, keys: &ContentKeys, config: &JournalConfig) -> io::Result<()> {
         let (journal, left) = self.scratch_journal(keys, config);
-        left.entries.iter().for_each(|entry| journal.conflict(entry.journaled, &entry.op, REASON));
+        let saved =
+            Vec::from_iter(left.entries.iter().map(|entry| journal.conflict(entry.journaled, &entry.op, REASON)));
         journal.close();
+        saved.into_iter().collect()
     }
 
-    pub fn abandon_writes(&self, writes: &[BufferedWrite], config: &JournalConfig) {
+    /// Saves these writes as conflicts. Returns the files that lose data, because not even a journal can be written.
+    pub fn abandon_writes(&self, writes: &[BufferedWrite], config: &JournalConfig) -> BTreeSet<Ino> {
         let (journal, _) = self.scratch_journal(self.keys(), config);
+        let mut lost = BTreeSet::new();
         for write in writes {
             for (skipped, part) in (0..).step_by(INLINE_BYTES).zip(write.data.chunks(INLINE_BYTES)) {
                 if self.save_write(&journal, write, skipped, part).is_none() {
-                    tracing::warn!(
-                        "{REASON}, and {} bytes written to inode {} cannot be saved",
-                        part.len(),
-                        write.ino.0
-                    );
+                    lost.insert(write.ino);
                 }
             }
         }
         journal.close();
+        lost
     }
 
     fn save_write(&self, journal: &Journal, write: &BufferedWrite, skipped: u64, part: &[u8]) -> Option<()> {
@@ -74,7 +80,8 @@ impl Client {
         }
         let journaled = journal.request(&op, &content.sealed, self.now(), None, None, false)?;
         journal.refused(journaled);
-        journal.conflict(journaled, &op, REASON);
+        // After a failure the journal remains, for [`Client::abandon_journals`].
+        let _ = journal.conflict(journaled, &op, REASON);
         Some(())
     }
 

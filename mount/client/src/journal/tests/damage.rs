@@ -135,7 +135,7 @@ fn seeded_damage_to_a_conflict_is_reported_to_its_owner() {
     let ((journal, _), op) = (dir.open(), write(chunk(CONTENT)));
     journal.session(S1);
     assert!(journal.keep(&chunk(CONTENT), &Bytes::from_static(CONTENT)));
-    journal.conflict(keep(&journal, &op, b""), &op, "refused");
+    journal.conflict(keep(&journal, &op, b""), &op, "refused").expect("is saved");
     let path = set_aside(&journal.dir).unwrap().remove(0);
     damage::for_each(&path, 100, |_| match read_saved(&path, &dir.key).expect("is this user's") {
         (_, Some(problem)) => assert_explains(&problem, &path, "kfs recover"),
