@@ -22,7 +22,7 @@ pub(crate) use open_files::{OpenFiles, OpenSlot};
 pub use paths::{Links, NameIndex};
 
 use super::core::Journaled;
-use super::core::attempts::Attempts;
+use super::core::attempts::{Attempt, Attempts};
 use super::core::content::referenced_chunks;
 use super::core::incomplete::written_file;
 use super::types::{CallError, ConnectError, JournalConfig, JournalStatus, describe};
@@ -90,6 +90,16 @@ struct State {
     create_at_ms: Option<i64>,
 }
 
+/// What a replay needs besides the change itself. [`Request`] describes the fields.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Terms {
+    pub time: Time,
+    pub only_in: Option<SessionId>,
+    pub seen: Option<Position>,
+    pub follows: Option<Attempt>,
+    pub is_reserved_clone: bool,
+}
+
 /// The contents of the journals that earlier clients have left.
 #[derive(Default)]
 pub(super) struct Adopted {
@@ -107,6 +117,8 @@ pub(super) struct AdoptedEntry {
     pub earlier: Attempts,
     /// See [`Request::follows_unjournaled`].
     pub follows_unjournaled: bool,
+    /// See [`Request::follows`].
+    pub follows: Option<Attempt>,
     pub is_reserved_clone: bool,
     pub op: Op,
     pub payload: Bytes,
@@ -299,15 +311,8 @@ impl Journal {
 
     /// Journals a change before it is submitted. Returns `None` if the journal is full, cannot be written, or lacks the
     /// change's chunks. Only the server's reply makes the change safe then.
-    pub(super) fn request(
-        &self,
-        op: &Op,
-        payload: &Bytes,
-        time: Time,
-        only_in: Option<SessionId>,
-        seen: Option<Position>,
-        is_reserved_clone: bool,
-    ) -> Option<Journaled> {
+    pub(super) fn request(&self, op: &Op, payload: &Bytes, terms: Terms) -> Option<Journaled> {
+        let Terms { time, only_in, seen, follows, is_reserved_clone } = terms;
         let links = self.names.links(op);
         let mut state = self.state();
         let entry = state.next_entry;
@@ -322,6 +327,7 @@ impl Journal {
             payload_hash: hash_of(payload),
             seen,
             follows_unjournaled,
+            follows,
             is_reserved_clone,
             links,
         };
@@ -689,6 +695,7 @@ impl State {
                     sent: sent.filter(|(_, number)| *number != Journal::NOT_SENT),
                     earlier,
                     follows_unjournaled: request.follows_unjournaled,
+                    follows: request.follows,
                     is_reserved_clone: request.is_reserved_clone,
                     op: request.op,
                     payload,

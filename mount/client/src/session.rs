@@ -23,7 +23,7 @@ use super::context::ClientContext;
 use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
 use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Stored};
-use super::journal::{AdoptedEntry, Journal};
+use super::journal::{AdoptedEntry, Journal, Terms};
 use super::leases::{Invalidation, LeaseState};
 use super::retention::{PROVISIONAL, Retention};
 use super::types::{
@@ -374,7 +374,9 @@ impl Session {
             if op.outlives_session() {
                 let (journal, seen) = (self.retention.journal()?, options.known.unwrap_or(state.core.position()).seen);
                 let RequestOptions { time, only_in, .. } = options;
-                let journaled = journal.request(&op, &Bytes::new(), time, only_in, seen, is_reserved_clone);
+                let follows = state.core.incomplete.last_released(&op);
+                let terms = Terms { time, only_in, seen, follows, is_reserved_clone };
+                let journaled = journal.request(&op, &Bytes::new(), terms);
                 let Some(journaled) = journaled else {
                     journal.unjournaled_done(&op);
                     return None;
@@ -573,8 +575,9 @@ impl Session {
             _ => {
                 let journal = self.retention.journal().filter(|_| outlives_session);
                 let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
-                let journaled =
-                    journal.and_then(|journal| journal.request(&op, &payload, time, bound_to, known.seen, false));
+                let follows = state.core.incomplete.last_released(&op);
+                let terms = Terms { time, only_in: bound_to, seen: known.seen, follows, is_reserved_clone: false };
+                let journaled = journal.and_then(|journal| journal.request(&op, &payload, terms));
                 (journaled, None, Attempts::default())
             }
         };
@@ -671,6 +674,7 @@ impl Session {
             }
             Action::Repair(name) => {
                 let content = self.retention.copy_for_repair(name);
+                self.context.counters.lost_changes.fetch_add(content.is_none().into(), Ordering::Relaxed);
                 self.run_step(|state, now_ms, actions| state.core.repair(now_ms, name, content, actions));
             }
             Action::Replaying { changes } => self.retention.replaying(changes),

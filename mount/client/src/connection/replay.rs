@@ -1,24 +1,32 @@
 //! Replays the journals of earlier clients, and uploads chunks again that the log may have lost.
 
+mod gaps;
+
 use super::failed_calls::{Effect, FailedCalls};
 use crate::context::ClientContext;
-use crate::core::attempts::Fate;
+use crate::core::attempts::{Attempt, Fate};
+use crate::core::incomplete::written_file;
 use crate::core::{Core, content};
 use crate::journal::{Adopted, AdoptedEntry, Journal, ReplayLock};
 use crate::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
 use crate::session::{Session, note_withdrawn};
 use crate::transfer::Uploader;
 use crate::types::{CallError, ConnectError};
-use proto::message::{Ended, FeedRequest, Op, Reply};
+use bytes::Bytes;
+use gaps::{GapFinder, Withheld};
+use proto::message::{Ended, FeedRequest, Op, Outcome, Reply, View};
 use proto::planted::{Bug, planted};
-use proto::task;
-use std::collections::BTreeMap;
+use proto::{Ino, task};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinHandle;
 
 /// A request fails if its session is replaced meanwhile.
 const REPORT_ATTEMPTS: usize = 8;
+
+/// How many files' sizes are requested at once.
+const MEASURED_AT_ONCE: usize = 1024;
 
 #[derive(Clone)]
 pub struct Replayer {
@@ -33,7 +41,8 @@ impl Replayer {
     /// Replays the unapplied changes in order. The returned task ends with the last reply.
     ///
     /// # Errors
-    /// A chunk cannot be uploaded. The client must not start, because a later replay would undo its changes.
+    /// A file cannot be checked, or a chunk uploaded. The client must not start, because a later replay would undo its
+    /// changes.
     pub async fn adopt(
         &self,
         adopted: Adopted,
@@ -43,8 +52,13 @@ impl Replayer {
         let Some(journal) = self.retention.journal() else { return Ok(task::spawn(async {})) };
         let mut sent = Vec::new();
         // Decided before the first wait, while `ended` describes the server's state.
-        let unapplied: Vec<AdoptedEntry> =
+        let mut unapplied: Vec<AdoptedEntry> =
             adopted.entries.into_iter().filter_map(|entry| self.settle_adopted(journal, entry, &ended)).collect();
+        let mut withheld = self.find_gaps(&unapplied, &ended).await.map_err(|error| ConnectError::Left { error })?;
+        for entry in unapplied.extract_if(.., |entry| withheld.takes(&entry.op)) {
+            note_withdrawn(entry.time, &entry.op);
+            self.retention.queue_conflict(journal, entry.journaled, &entry.op, EARLIER_WRITE_LOST.to_owned());
+        }
         let open_files = journal.open_files.clone();
         // A server that has forgotten the killed mount would count each replayed write as a finished file.
         let tracking = open_files.has_adopted().then(|| self.session.report(FeedRequest::start_reports()));
@@ -114,6 +128,49 @@ impl Replayer {
         };
         self.retention.queue_conflict(journal, entry.journaled, &entry.op, reason);
         None
+    }
+
+    /// Finds the changes that build on content which a new epoch lacks, and which no journal has.
+    async fn find_gaps(&self, entries: &[AdoptedEntry], ended: &[Ended]) -> Result<Withheld, CallError> {
+        let epoch = self.session.inspect(Core::position).seen.unwrap_or_default().epoch;
+        let epochs_since = |entry: &AdoptedEntry| entry.seen.map_or(0, |seen| epoch.0.saturating_sub(seen.epoch.0));
+        // A state that may be an old copy skips epoch numbers. In any other, a write beyond the end was meant so.
+        let may_be_restored = entries.iter().any(|entry| epochs_since(entry) > 1);
+        let measured = entries.iter().filter(|_| may_be_restored).map(|entry| &entry.op);
+        let mut finder = GapFinder::new(self.sizes(gaps::files_to_measure(measured)).await?);
+        let is_lost = |attempt: Attempt| {
+            ended.iter().any(|ended| ended.session == attempt.0)
+                && matches!(Fate::of([attempt], ended), Fate::NotExecuted)
+        };
+        for entry in entries {
+            if let Some(ino) = written_file(&entry.op)
+                && epochs_since(entry) > 0
+                && entry.follows.is_some_and(is_lost)
+            {
+                finder.lacks_write(ino);
+            }
+            finder.add(&entry.op);
+        }
+        Ok(finder.finish())
+    }
+
+    /// The sizes of those files that exist. The server rejects changes to the others.
+    async fn sizes(&self, files: BTreeSet<Ino>) -> Result<BTreeMap<Ino, u64>, CallError> {
+        let mut sizes = BTreeMap::new();
+        let request = |ino: &Ino| self.session.submit_now(Op::View(View::Getattr { ino: *ino }), Bytes::new());
+        for files in Vec::from_iter(files).chunks(MEASURED_AT_ONCE) {
+            for submitted in Vec::from_iter(files.iter().map(request)) {
+                // Mounting times out even with `hard`.
+                let wait_limit = self.context.wait_limit().bounded(self.context.config.timeout);
+                match self.session.wait_for(submitted, &wait_limit).await.map(|reply| reply.outcome) {
+                    Ok(Outcome::Entry(attr)) => _ = sizes.insert(attr.ino, attr.size),
+                    Ok(_) => return Err(CallError::WrongAnswer { op: "getattr" }),
+                    Err(CallError::Refused { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(sizes)
     }
 
     /// The earlier mount ended before the reply to this change, so its caller got an error and it is not sent.

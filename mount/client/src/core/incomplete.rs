@@ -8,7 +8,7 @@ use proto::message::{Ended, Op, Upload};
 use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Files remembered in each set. The lowest inode numbers, which are the oldest files, go first.
+/// Files remembered in each set, unless more are open. The lowest inode numbers, which are the oldest files, go first.
 const MAX_FILES: usize = 16_384;
 
 /// A write that is bound to this session fails without being sent.
@@ -19,6 +19,8 @@ pub(crate) struct IncompleteFiles {
     /// Each file's last write in the current session of which the client has no copy.
     released: BTreeMap<Ino, Attempt>,
     incomplete: BTreeSet<Ino>,
+    /// The files that are open, or have unacknowledged writes. They are never forgotten.
+    open: BTreeSet<Ino>,
 }
 
 impl IncompleteFiles {
@@ -29,18 +31,33 @@ impl IncompleteFiles {
     /// Allows writes to a file again. Call this when its first handle is opened.
     pub fn reopened(&mut self, ino: Ino) {
         self.incomplete.remove(&ino);
+        self.open.insert(ino);
+    }
+
+    pub fn closed(&mut self, ino: Ino) {
+        self.open.remove(&ino);
+    }
+
+    /// For a write, its file's last write in the current session of which the client has no copy.
+    pub fn last_released(&self, op: &Op) -> Option<Attempt> {
+        self.released.get(&written_file(op)?).copied()
     }
 
     pub fn add(&mut self, ino: Ino) {
-        if self.incomplete.len() == MAX_FILES {
-            self.incomplete.pop_first();
+        if self.incomplete.len() >= MAX_FILES
+            && let Some(oldest) = self.incomplete.iter().copied().find(|ino| !self.open.contains(ino))
+        {
+            self.incomplete.remove(&oldest);
         }
         self.incomplete.insert(ino);
     }
 
     pub(super) fn released(&mut self, ino: Ino, attempt: Attempt) {
-        if self.released.len() == MAX_FILES {
-            self.released.pop_first();
+        if self.released.len() >= MAX_FILES
+            && !self.released.contains_key(&ino)
+            && let Some(oldest) = self.released.keys().copied().find(|ino| !self.open.contains(ino))
+        {
+            self.released.remove(&oldest);
         }
         let last = self.released.entry(ino).or_insert(attempt);
         *last = attempt.max(*last);
@@ -59,5 +76,27 @@ pub(crate) fn written_file(op: &Op) -> Option<Ino> {
     match op {
         Op::Upload(Upload::Write { ino, .. }) => Some(*ino),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::RequestNo;
+    use proto::message::WriteAt;
+
+    #[test]
+    fn an_open_log_is_remembered_while_many_other_files_are_written() {
+        let (mut files, log) = (IncompleteFiles::default(), Ino(1));
+        files.reopened(log);
+        for number in 1..=2 * MAX_FILES as u64 {
+            files.released(Ino(number), (SessionId([1; 16]), RequestNo(number)));
+        }
+        assert_eq!(files.released.len(), MAX_FILES);
+        files.session_replaced(&[]);
+        files.add(Ino(u64::MAX));
+        let write = Upload::Write { ino: log, at: WriteAt::End, pieces: Vec::new(), reserved: true };
+        assert!(files.rejects(&Op::Upload(write)));
+        assert_eq!(files.incomplete.len(), MAX_FILES);
     }
 }

@@ -10,7 +10,7 @@
 mod scan;
 
 use super::Links;
-use crate::core::attempts::Attempts;
+use crate::core::attempts::{Attempt, Attempts};
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::log::MAX_RECORD_BYTES;
@@ -106,6 +106,10 @@ pub(super) struct Request {
     /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_unjournaled: bool,
+    /// The session and request number of the file's last write that the client had dropped. A restored backup may lack
+    /// that write. Releases up to 0.1.5 do not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<Attempt>,
     /// The change is a clone that spends a quota reservation. A program that ignores this needs free quota instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_reserved_clone: bool,

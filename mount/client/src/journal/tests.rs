@@ -57,7 +57,7 @@ fn write(name: ChunkName) -> Op {
 
 fn keep(journal: &Journal, op: &Op, payload: &'static [u8]) -> Journaled {
     journal
-        .request(op, &Bytes::from_static(payload), Time { secs: 9, nanos: 1 }, None, None, false)
+        .request(op, &Bytes::from_static(payload), Terms { time: Time { secs: 9, nanos: 1 }, ..Terms::default() })
         .expect("there is space")
 }
 
@@ -158,6 +158,7 @@ fn after_a_power_loss_the_last_session_with_requests_may_have_applied_a_change()
             is_refused: false,
             earlier: Attempts::default(),
             follows_unjournaled: false,
+            follows: None,
             is_reserved_clone: false,
             unsynced_session: Some(S2),
             file_sent_in: Some(S1),
@@ -346,9 +347,7 @@ fn a_full_journal_compacts_and_then_refuses_changes() {
     // The file is full, but half of it is done, so it is compacted.
     let fourth = keep(&journal, &unlink("d"), b"small");
     let mut held = vec![pending, fourth];
-    while let Some(more) =
-        journal.request(&unlink("e"), &Bytes::from_static(&PAYLOAD), Time::default(), None, None, false)
-    {
+    while let Some(more) = journal.request(&unlink("e"), &Bytes::from_static(&PAYLOAD), Terms::default()) {
         held.push(more);
         assert!(held.len() < 10, "it is bounded");
     }
@@ -375,7 +374,7 @@ fn another_users_journals_are_left_alone() {
 fn an_unwritable_directory_only_disables_the_journal() {
     let config = JournalConfig::new(PathBuf::from("/proc/no-such-place"), 1 << 20);
     let (journal, _) = Journal::open(&config, &Key::random(), "kfs", &Clock::default());
-    assert!(journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None, false).is_none());
+    assert!(journal.request(&unlink("a"), &Bytes::new(), Terms::default()).is_none());
     assert!(journal.status().broken.is_some());
 }
 
@@ -389,7 +388,8 @@ fn creating_the_journal_is_retried() {
     let config = JournalConfig::new(in_the_way.clone(), dir.max_bytes);
     let (journal, _) = Journal::open(&config, &dir.key, "kfs", &clock);
     journal.session(S1);
-    let request = || journal.request(&unlink("a"), &Bytes::new(), Time { secs: 9, nanos: 1 }, None, None, false);
+    let request =
+        || journal.request(&unlink("a"), &Bytes::new(), Terms { time: Time { secs: 9, nanos: 1 }, ..Terms::default() });
     assert!(request().is_none() && journal.status().broken.is_some());
     fs::remove_file(&in_the_way).expect("removed");
     assert!(request().is_none(), "not tried at each request");
@@ -408,7 +408,7 @@ fn no_journal_overtakes_one_that_waits_for_the_next_start() {
         let created = i128::from(sessions.start) * 1_000_000_000;
         let (journal, _) = Journal::open(&config, &dir.key, "kfs", &Clock::new(move || created));
         for session in sessions {
-            let entry = journal.request(&unlink("a"), &Bytes::new(), Time::default(), None, None, false).expect("fits");
+            let entry = journal.request(&unlink("a"), &Bytes::new(), Terms::default()).expect("fits");
             journal.sent(SessionId([session; 16]), &[(entry, RequestNo(1))]);
         }
         journal
@@ -421,7 +421,8 @@ fn a_rewrite_keeps_attempts_and_acknowledgements() {
     let dir = Dir::new();
     let (journal, _) = dir.open();
     journal.session(S2);
-    let locked = journal.request(&unlink("a"), &Bytes::new(), Time::default(), Some(S1), None, false).expect("fits");
+    let locked =
+        journal.request(&unlink("a"), &Bytes::new(), Terms { only_in: Some(S1), ..Terms::default() }).expect("fits");
     let attempts = [(S2, RequestNo(7)), (S1, RequestNo(3))];
     attempts.iter().for_each(|(session, number)| journal.sent(*session, &[(locked, *number)]));
     journal.acknowledged(locked, None);

@@ -3,7 +3,7 @@
 use crate::Client;
 use crate::auth::ContentKeys;
 use crate::content::inline_piece;
-use crate::journal::{self, Journal};
+use crate::journal::{self, Journal, Terms};
 use crate::types::JournalConfig;
 use bytes::Bytes;
 use proto::Ino;
@@ -78,7 +78,7 @@ impl Client {
         for (ino, dir, name) in self.names().links(&op).iter() {
             journal.names().note(dir, name.as_bytes(), ino, FileKind::File);
         }
-        let journaled = journal.request(&op, &content.sealed, self.now(), None, None, false)?;
+        let journaled = journal.request(&op, &content.sealed, Terms { time: self.now(), ..Terms::default() })?;
         journal.refused(journaled);
         // After a failure the journal remains, for [`Client::abandon_journals`].
         let _ = journal.conflict(journaled, &op, REASON);

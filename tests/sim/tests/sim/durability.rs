@@ -5,7 +5,7 @@ use kfs_client::{ClientConfig, WaitLimit, set_aside};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, NewNode, ROOT};
 use kfs_machine::MACHINE_VERSION;
-use kfs_sim::{FaultKind, Lost, Mount, Script, StalledPartitions};
+use kfs_sim::{Backup, FaultKind, Lost, Mount, Script, StalledPartitions};
 use kfs_support::random::Random;
 use proto::frame::frames;
 use proto::log::Topic;
@@ -132,6 +132,21 @@ fn chunks_are_repaired_when_no_server_notices_their_loss() {
 }
 
 #[test]
+fn a_chunk_that_cannot_be_repaired_counts_as_a_lost_change() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let mount = script.mount(0, journaled).await;
+        script.fault(&SLOW_INGEST);
+        write(&mount, create(&mount, false).await, 0, &content()).await.expect("writes");
+        let journal = mount.fs.client().status().journal.expect("has a journal");
+        std::fs::write(journal.path, vec![0; journal.bytes as usize]).expect("damages the journal");
+        script.lose(Lost::ExpiredUploads);
+        script.recover().await;
+        assert!(read_back(script).await.is_err());
+        assert!(mount.fs.client().lost_changes() > 0);
+    });
+}
+
+#[test]
 fn a_client_closes_only_after_a_checkpoint() {
     Script::run(MACHINE_VERSION, async |script| {
         let mount = script.mount(0, unjournaled).await;
@@ -214,6 +229,67 @@ fn writes_fail_after_an_earlier_write_is_lost_with_the_servers_disk() {
         assert!(write(&mount, handle, 8, b"tail").await.is_err());
         assert_eq!(read_back(script).await.expect("reads"), "");
         assert_eq!(conflicts(script), 2);
+    });
+}
+
+/// Kills the mount, restores the backup, and mounts again.
+async fn restore_under(script: &mut Script, killed: Mount, backup: Backup) -> Mount {
+    drop(killed);
+    script.restore(backup);
+    // After this kind of loss the epoch is forced, and so is numbered as after a restore.
+    script.lose(Lost::Expired);
+    script.recover().await;
+    script.mount(0, journaled).await
+}
+
+/// A mount with a handle on a file that holds `content`, and a backup of that state.
+async fn backed_up(script: &mut Script, content: &[u8]) -> (Mount, u64, Backup) {
+    let mount = script.mount(0, journaled).await;
+    let handle = create(&mount, false).await;
+    write(&mount, handle, 0, content).await.expect("writes");
+    sleep(Duration::from_secs(30)).await;
+    (mount, handle, script.backup())
+}
+
+#[test]
+fn a_journal_leaves_no_zeros_in_a_restored_file() {
+    for is_own_write_lost in [true, false] {
+        Script::run(MACHINE_VERSION, async |script| {
+            let (mount, handle, backup) = backed_up(script, b"head").await;
+            let other = script.mount(1, journaled).await;
+            let writer = if is_own_write_lost { &mount } else { &other };
+            write(writer, open(writer, false).await, 4, b"body").await.expect("writes");
+            sleep(Duration::from_secs(30)).await;
+            write(&mount, handle, 8, b"tail").await.expect("writes");
+            let _mount = restore_under(script, mount, backup).await;
+            assert_eq!(read_back(script).await.expect("reads"), "head", "own write: {is_own_write_lost}");
+            assert_eq!(conflicts(script), 1);
+        });
+    }
+}
+
+#[test]
+fn a_journal_does_not_overwrite_a_restored_file_that_lacks_earlier_writes() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let (mount, handle, backup) = backed_up(script, b"old old").await;
+        write(&mount, handle, 0, b"new").await.expect("writes");
+        sleep(Duration::from_secs(30)).await;
+        write(&mount, handle, 4, b"new").await.expect("writes");
+        let _mount = restore_under(script, mount, backup).await;
+        assert_eq!(read_back(script).await.expect("reads"), "old old");
+        assert_eq!(conflicts(script), 1);
+    });
+}
+
+#[test]
+fn a_journal_continues_a_restored_file_that_lacks_nothing() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let (mount, handle, backup) = backed_up(script, b"head").await;
+        write(&mount, handle, 4, b"body").await.expect("writes");
+        write(&mount, handle, 8, b"tail").await.expect("writes");
+        let _mount = restore_under(script, mount, backup).await;
+        assert_eq!(read_back(script).await.expect("reads"), "headbodytail");
+        assert_eq!(conflicts(script), 0);
     });
 }
 
