@@ -96,11 +96,13 @@ pub fn sh(dir: &Path, script: &str, args: &[&Path]) -> Result<String> {
 }
 
 /// Makes git independent of the developer's settings and of the checkout's owner.
-fn git_config() -> Result<PathBuf> {
+pub fn git_config() -> Result<PathBuf> {
     let path = run::root().join("gitconfig");
     if !path.exists() {
         let new = tempfile::NamedTempFile::new_in(run::root())?;
-        std::fs::write(new.path(), "[user]\nname = A\nemail = a@example.org\n[safe]\ndirectory = *\n[gc]\nauto = 0\n")?;
+        let text =
+            "[user]\nname = A\nemail = a@example.org\n[safe]\ndirectory = *\n[gc]\nauto = 0\n[core]\nexcludesFile =\n";
+        std::fs::write(new.path(), text)?;
         new.persist(&path)?;
     }
     Ok(path)

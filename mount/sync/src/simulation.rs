@@ -24,7 +24,7 @@ mod share_keys;
 mod shrink;
 mod world;
 
-pub use kernel::current_host;
+pub use kernel::{current_host, shell, variable};
 
 use crate::model::host::Fault;
 use checker::Rule;

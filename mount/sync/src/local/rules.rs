@@ -1,18 +1,22 @@
 //! Decides which paths `.kfsignore` files exclude, and git's rules below its marker.
 
+mod outer;
 mod pattern;
 #[cfg(test)]
 mod tests;
 
+pub use outer::OuterRules;
+
 use super::Disk;
 use super::git::{self, Repository};
 use crate::model::{Busy, DOT_GIT, GIT_IGNORE_FILE, IGNORE_FILE, Node, RelPath, originals};
-use anyhow::{Result, anyhow, ensure};
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
-use kfs_sys::text::printable;
+use anyhow::Result;
+use gix_ignore::glob::Pattern;
+use gix_ignore::glob::pattern::Case;
 use proto::message::Change;
 use serde::{Deserialize, Serialize};
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -27,6 +31,7 @@ pub struct Rules {
     pub files: Vec<Rc<Patterns>>,
     /// The innermost repository, if git's rules apply.
     pub repository: Option<Rc<Repository>>,
+    has_searched_above: bool,
     /// The index of the file by which git ignores the directory itself. Only its tracked files are then synced.
     ignored_by: Option<usize>,
 }
@@ -35,14 +40,18 @@ pub struct Rules {
 pub struct Patterns {
     dir: RelPath,
     kind: RuleKind,
-    matcher: Gitignore,
+    patterns: Vec<Pattern>,
+    /// The path from the top of an enclosing repository to `dir`.
+    prefix: RelPath,
+    case: Case,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RuleKind {
     Kfsignore,
     Gitignore,
-    /// A repository's `info/exclude`. It ends the rules of outer repositories, so a missing one counts as empty.
+    /// A repository's `info/exclude`, after its [`OuterRules`]. It ends the rules of outer repositories, so a missing
+    /// one counts as empty.
     Exclude,
 }
 
@@ -58,14 +67,22 @@ pub enum Syntax {
 pub struct RuleFile {
     pub kind: RuleKind,
     pub path: PathBuf,
-    pub text: String,
+    pub text: Vec<u8>,
+    pub outer: OuterRules,
     /// From before the read.
     pub node: Node,
 }
 
 impl Rules {
     pub fn new(syntax: Syntax) -> Rules {
-        Rules { syntax, obeys_git: false, files: Vec::new(), repository: None, ignored_by: None }
+        Rules {
+            syntax,
+            obeys_git: false,
+            files: Vec::new(),
+            repository: None,
+            has_searched_above: false,
+            ignored_by: None,
+        }
     }
 
     /// Adds the ignore files of a local directory. Returns each with its path, in the order of `files`.
@@ -74,13 +91,9 @@ impl Rules {
         self.descend(dir);
         self.obeys_git = self.obeys_git || disk.assumes_git_marker || git::has_marker(disk, dir);
         let mut files = Vec::new();
-        if let Some(repository) = self.obeys_git.then(|| Repository::at(disk, dir)).flatten() {
+        if let Some(repository) = self.find_repository(disk, dir) {
             let name = git::inside(disk, &repository.exclude_file).unwrap_or_else(|| dir.join(DOT_GIT.as_bytes()));
-            let file = match repository.exclude_file.exists() {
-                true => read(repository.exclude_file.clone(), RuleKind::Exclude).transpose(),
-                false => None,
-            };
-            files.push((name, file.unwrap_or_else(|| no_excludes(disk.join(dir)))));
+            files.push((name, read_excludes(disk, &repository)));
             self.repository = Some(Rc::new(repository));
         }
         // Git follows no symlink to its rules either.
@@ -91,10 +104,19 @@ impl Rules {
             files.extend(read(disk.join(&name), kind).transpose().map(|file| (name, file)));
         }
         let mut add = |file: RuleFile| {
-            self.push(Patterns::new(dir.clone(), &file.text, file.kind, self.syntax)?);
+            self.push(Patterns::new(dir.clone(), &file.text, &file.outer, file.kind, self.syntax)?);
             Ok(file)
         };
         files.into_iter().map(|(name, file)| (name, file.and_then(&mut add))).collect()
+    }
+
+    /// The repository whose rules begin to apply in `dir`.
+    fn find_repository(&mut self, disk: &Disk, dir: &RelPath) -> Option<Repository> {
+        if !self.obeys_git {
+            return None;
+        }
+        let is_first = !std::mem::replace(&mut self.has_searched_above, true);
+        Repository::at(disk, dir).or_else(|| is_first.then(|| Repository::around(disk, dir))?)
     }
 
     /// Moves on to a subdirectory. Call this before [`Rules::push`] adds its files.
@@ -134,14 +156,10 @@ impl Rules {
 
     /// The index of the file whose patterns decide about a path, and whether they exclude it.
     pub fn verdict(&self, path: &RelPath, is_dir: bool) -> Option<(usize, bool)> {
-        let decide = |(index, file): (usize, &Rc<Patterns>)| {
-            let found =
-                file.matcher.matched(RelPath::new(Change::relative(file.dir.bytes(), path.bytes())?).as_path(), is_dir);
-            (!found.is_none()).then(|| (index, found.is_ignore()))
-        };
+        let decide = |(index, file): (usize, &Rc<Patterns>), case| Some((index, file.decide(path, is_dir, case)?));
         let inner_first = || self.files.iter().enumerate().rev();
         // A cloned project's exceptions must not uncover what a `.kfsignore` above it hides.
-        let own = inner_first().filter(|(index, _)| !self.is_git(*index)).find_map(decide);
+        let own = inner_first().filter(|(index, _)| !self.is_git(*index)).find_map(|it| decide(it, Case::Sensitive));
         // Git's rules apply neither to its repository nor to the files that every machine needs for its rules.
         if own.is_some_and(|(_, is_ignored)| is_ignored) || path.is_in_dot_git() {
             return own;
@@ -149,11 +167,17 @@ impl Rules {
         if self.ignored_by.is_some() || own.is_some() || path.may_have_rules() {
             return self.ignored_by.map(|index| (index, true)).or(own);
         }
-        // A `.gitignore` above all repositories acts like git's global one.
-        let is_start = |file: &Rc<Patterns>| file.kind == RuleKind::Exclude;
-        let outer =
-            self.files.iter().position(is_start).unwrap_or(0)..self.files.iter().rposition(is_start).unwrap_or(0);
-        inner_first().filter(|(index, _)| self.is_git(*index) && !outer.contains(index)).find_map(decide)
+        // A `.gitignore` above all repositories of the folder applies to each of them.
+        let is_top = |file: &Rc<Patterns>| file.kind == RuleKind::Exclude && file.prefix.is_root();
+        let outer = self.files.iter().position(is_top).unwrap_or(0)..self.files.iter().rposition(is_top).unwrap_or(0);
+        let innermost = inner_first().find(|(_, file)| file.kind == RuleKind::Exclude);
+        let applies = |(index, file): &(usize, &Rc<Patterns>)| match file.kind {
+            RuleKind::Kfsignore => false,
+            RuleKind::Gitignore => !outer.contains(index),
+            RuleKind::Exclude => innermost.is_some_and(|(innermost, _)| innermost == *index),
+        };
+        let case = innermost.map_or(Case::Sensitive, |(_, file)| file.case);
+        inner_first().filter(applies).find_map(|it| decide(it, case))
     }
 
     fn has_git_files(&self) -> bool {
@@ -166,26 +190,56 @@ impl Rules {
 }
 
 impl Patterns {
-    pub fn new(dir: RelPath, text: &str, kind: RuleKind, syntax: Syntax) -> Result<Rc<Patterns>> {
-        let syntax = if kind == RuleKind::Kfsignore { syntax } else { Syntax::Git };
-        Ok(Rc::new(Patterns { dir, kind, matcher: parse(text, syntax)? }))
+    pub fn new(dir: RelPath, text: &[u8], outer: &OuterRules, kind: RuleKind, syntax: Syntax) -> Result<Rc<Patterns>> {
+        let mut patterns = Vec::from_iter(pattern::lines(&outer.text).filter_map(pattern::parse_line));
+        patterns.extend(pattern::parse(text, kind, syntax)?);
+        Ok(Rc::new(Patterns { dir, kind, patterns, prefix: outer.prefix.clone(), case: outer.case() }))
+    }
+
+    /// Whether the last pattern that matches the path excludes it.
+    fn decide(&self, path: &RelPath, is_dir: bool, case: Case) -> Option<bool> {
+        let path = self.prefix.join(Change::relative(self.dir.bytes(), path.bytes()).filter(|it| !it.is_empty())?);
+        let composed = (self.kind == RuleKind::Kfsignore).then(|| pattern::composed(path.bytes())).flatten();
+        let spellings = || [path.bytes()].into_iter().chain(composed.as_deref());
+        let last = self.patterns.iter().rfind(|it| spellings().any(|path| pattern::matches(it, path, is_dir, case)))?;
+        Some(!last.is_negative())
     }
 }
 
 fn read(path: PathBuf, kind: RuleKind) -> Result<Option<RuleFile>> {
-    let file = match std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path) {
+    let file = match File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => return Err(Busy::Dangling.into()),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
     let node = Node::local(&file.metadata()?);
-    Ok(Some(RuleFile { kind, path, text: proto::text::read(file, MAX_FILE_BYTES)?.to_string(), node }))
+    let text = match kind {
+        RuleKind::Kfsignore => proto::text::read(file, MAX_FILE_BYTES)?.as_bytes().to_vec(),
+        RuleKind::Gitignore | RuleKind::Exclude => read_bytes(file)?,
+    };
+    Ok(Some(RuleFile { kind, path, text, outer: OuterRules::default(), node }))
 }
 
-/// The work tree stands in for its missing exclude file.
-fn no_excludes(work_tree: PathBuf) -> Result<RuleFile> {
-    let node = Node::local(&work_tree.metadata()?);
-    Ok(RuleFile { kind: RuleKind::Exclude, path: work_tree, text: String::new(), node })
+fn read_bytes(file: File) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        return Err(io::Error::other(format!("it is larger than {MAX_FILE_BYTES} bytes, the limit; shorten it")));
+    }
+    Ok(bytes)
+}
+
+/// The directory stands in for an exclude file that is missing, or that belongs to the outer rules.
+fn read_excludes(disk: &Disk, repository: &Repository) -> Result<RuleFile> {
+    let outer = OuterRules::read(disk, repository)?;
+    if repository.prefix.is_root()
+        && repository.exclude_file.exists()
+        && let Some(file) = read(repository.exclude_file.clone(), RuleKind::Exclude)?
+    {
+        return Ok(RuleFile { outer, ..file });
+    }
+    let path = disk.join(&repository.work_tree);
+    let node = Node::local(&path.metadata()?);
+    Ok(RuleFile { kind: RuleKind::Exclude, path, text: Vec::new(), outer, node })
 }
 
 /// Adds the rules that only the local side of a conflict has, so that its ignored files stay ignored.
@@ -202,22 +256,4 @@ pub fn merge(local: &Path, downloaded: &Path) -> Result<()> {
         local.lines().filter(|line| !known.contains(line)).partition(|line| line.starts_with('!'));
     let lines = exceptions.into_iter().chain(remote.lines()).chain(rules);
     Ok(std::fs::write(downloaded, String::from_iter(lines.flat_map(|line| [line, "\n"])))?)
-}
-
-fn parse(text: &str, syntax: Syntax) -> Result<Gitignore> {
-    let mut builder = GitignoreBuilder::new(".");
-    let mut add = |line: &str| {
-        ensure!(!line.contains('\0'), "it has a NUL byte, so the file is damaged; restore or rewrite it");
-        let glob = pattern::translate(line)?.unwrap_or_default();
-        if syntax == Syntax::GitAndBraces && glob != line {
-            // A line that only git's syntax allows has no earlier meaning.
-            let _ = builder.add_line(None, line);
-        }
-        builder.add_line(None, &glob)?;
-        anyhow::Ok(())
-    };
-    for (number, line) in (1..).zip(text.lines()) {
-        add(line).map_err(|error| anyhow!("line {number}: {}", printable(error.to_string().as_bytes())))?;
-    }
-    Ok(builder.build()?)
 }

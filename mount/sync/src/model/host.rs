@@ -1,4 +1,5 @@
-//! The parts of the machine that the simulation replaces: file ids and times, inotify, threads and the date.
+//! The parts of the machine that the simulation replaces: file ids and times, inotify, threads, the date and the
+//! environment.
 //!
 //! For a seed to repeat, sync takes ids and times of local files only from [`Node::local`], and measures time only
 //! with `tokio::time::Instant`.
@@ -35,11 +36,17 @@ pub trait SimulatedHost {
 }
 
 #[cfg(test)]
-pub use crate::simulation::current_host as simulated;
+pub use crate::simulation::{current_host as simulated, variable};
 
 #[cfg(not(test))]
 pub fn simulated() -> Option<std::rc::Rc<dyn SimulatedHost>> {
     None
+}
+
+/// An environment variable that is set and not empty.
+#[cfg(not(test))]
+pub fn variable(name: &str, _folder: &Path) -> Option<std::ffi::OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
 /// Always false outside the simulation.

@@ -5,7 +5,7 @@
 
 use super::tracked::is_synced;
 use super::{Sighting, follow_links, may_upload_tracked};
-use crate::local::{Disk, Patterns, RuleFile, RuleKind, Rules, Syntax, git, is_open_for_writing, stat};
+use crate::local::{Disk, OuterRules, Patterns, RuleFile, RuleKind, Rules, Syntax, git, is_open_for_writing, stat};
 use crate::model::{Busy, FileId, Items, Node, RelPath, Side, Stamp, host, is_reserved};
 use crate::state::{Snapshot, State};
 use anyhow::{Result, ensure};
@@ -67,19 +67,21 @@ struct VersionId(u64);
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Version {
     file: FileId,
-    text: String,
+    #[serde(with = "serde_bytes")]
+    text: Vec<u8>,
     link: Option<OsString>,
     mtime: Time,
     /// The file's time in the base, which a download changes.
     synced_mtime: Option<Time>,
     /// Whether this machine's user created the file, so that its `!` patterns count as consent to upload.
     is_own: bool,
-    /// Earlier releases can read the rows without it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     is_git: bool,
-    /// Implies `is_git`, which keeps the fields of a row in their places.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Implies `is_git`.
+    #[serde(default)]
     is_exclude: bool,
+    #[serde(default)]
+    outer: OuterRules,
 }
 
 /// A directory's path and rules at one time.
@@ -109,10 +111,13 @@ impl Memory {
             let real = file.path.canonicalize()?;
             ensure!(!is_open_for_writing(&real), Busy::Open);
             ensure!(file.node.matches(stat(&real)?), Busy::Changed);
+            // Earlier releases remembered a lone CR as an LF.
+            let is_damage = |old: &Version| {
+                (old.file, old.mtime, old.text.len()) == (file.node.id, file.node.mtime, file.text.len())
+                    && old.text.iter().zip(&file.text).any(|(old, new)| old != new && (*old, *new) != (b'\n', b'\r'))
+            };
             ensure!(
-                old.is_none_or(
-                    |old| (old.file, old.mtime, old.text.len()) != (file.node.id, file.node.mtime, file.text.len())
-                ),
+                !old.is_some_and(is_damage),
                 "its last change looks like damage; correct it, or add an empty line to confirm it"
             );
         }
@@ -231,7 +236,9 @@ impl Memory {
         let follows = |old: &Version| {
             mtime > old.mtime && link == old.link && [old.synced_mtime, Some(old.mtime)].contains(&synced_mtime)
         };
-        let (id, is_own) = match earlier.map(|id| (id, &self.versions[&id])) {
+        // Nothing shows who has changed the outer rules.
+        let (id, is_own) = match earlier.map(|id| (id, &self.versions[&id])).filter(|(_, old)| old.outer == file.outer)
+        {
             Some((id, old)) if old.text == file.text || follows(old) && is_written_by_user() => (id, old.is_own),
             _ => {
                 let next = VersionId(self.versions.last_key_value().map_or(0, |(last, _)| last.0 + 1));
@@ -247,6 +254,7 @@ impl Memory {
             is_own,
             is_git: file.kind != RuleKind::Kfsignore,
             is_exclude: file.kind == RuleKind::Exclude,
+            outer: file.outer.clone(),
         };
         if self.versions.get(&id) != Some(&version) {
             self.versions.insert(id, version);
@@ -269,7 +277,13 @@ impl Memory {
             for layer in view.layers.iter().filter(|layer| layer.dir == *dir) {
                 if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
                     let version = &self.versions[&layer.version];
-                    slot.insert(Patterns::new(dir.clone(), &version.text, version.kind(), self.syntax)?);
+                    slot.insert(Patterns::new(
+                        dir.clone(),
+                        &version.text,
+                        &version.outer,
+                        version.kind(),
+                        self.syntax,
+                    )?);
                 }
                 rules.push(Rc::clone(&self.parsed[layer]));
             }
@@ -327,5 +341,31 @@ impl Visit<'_> {
         let entries = paths.filter_map(|path| stat(&self.disk.join(&path)).ok().map(|node| (path, node))).collect();
         ensure!(stat(&dir)?.id == self.id, Busy::Changed);
         Ok(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lone_cr_that_an_earlier_release_has_translated_is_no_damage() {
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+        let node = stat(&file).unwrap();
+        let row = (node.id, "Icon[\n]\n", None::<OsString>, node.mtime, None::<Time>, false, true);
+        let version = proto::msgpack::decode(&rmp_serde::to_vec(&row).unwrap()).unwrap();
+        let root = RelPath::default();
+        let view = View { path: root.clone(), layers: vec![Layer { dir: root.clone(), version: VersionId(0) }] };
+        let memory = Memory {
+            versions: BTreeMap::from([(VersionId(0), version)]),
+            views: BTreeMap::from([(FileId::NONE, vec![view])]),
+            ..Memory::default()
+        };
+        let is_intact = |text: &str| {
+            let outer = OuterRules::default();
+            let file = RuleFile { kind: RuleKind::Gitignore, path: file.to_path_buf(), text: text.into(), outer, node };
+            memory.check_intact(&root, FileId::NONE, &file).is_ok()
+        };
+        assert_eq!(["Icon[\r]\n", "Icon[x]\n"].map(is_intact), [true, false]);
     }
 }

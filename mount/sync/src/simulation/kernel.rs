@@ -11,10 +11,12 @@ use crate::model::{FileId, Node, Stamp};
 use proto::Time;
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -50,6 +52,23 @@ struct Inode {
 
 pub fn current_host() -> Option<Rc<dyn SimulatedHost>> {
     CURRENT.with_borrow(Weak::upgrade).map(|kernel| kernel as Rc<dyn SimulatedHost>)
+}
+
+/// Each folder has its own machine, whose home is beside it. No test sees the real configuration of git.
+pub fn variable(name: &str, folder: &Path) -> Option<OsString> {
+    match name {
+        "HOME" => Some(folder.with_extension("home").into()),
+        "GIT_CONFIG_NOSYSTEM" => Some("1".into()),
+        _ => None,
+    }
+}
+
+/// A shell in `dir` with the environment of the folder's machine.
+pub fn shell(folder: &Path, dir: &Path, script: &str) -> Command {
+    let mut shell = Command::new("bash");
+    shell.args(["-ec", script]).current_dir(dir).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+    shell.envs(["HOME", "GIT_CONFIG_NOSYSTEM"].map(|name| (name, variable(name, folder).unwrap())));
+    shell
 }
 
 impl Kernel {

@@ -3,14 +3,13 @@
 use super::cluster::{Cluster, simulate_alone};
 use super::device::{Device, Status};
 use super::files;
-use super::kernel::Kernel;
+use super::kernel::{Kernel, shell};
 use super::link::Gate;
 use super::remote::RemoteUsers;
 use super::script::{Answer, Choice, DeviceSetup, User};
 use super::trace::sleep_ms;
 use anyhow::{Result, bail};
 use std::path::Path;
-use std::process::Command;
 use std::rc::Rc;
 
 const POLL_MS: i64 = 100;
@@ -53,7 +52,7 @@ impl Laptop {
     /// A write in place keeps the simulated modification time, so an edit needs `sed -i` or `mv`.
     pub fn sh(&self, script: &str) -> String {
         let (root, before) = (&self.device.root, files::read(&self.device.root));
-        let output = Command::new("bash").arg("-ec").arg(format!("{PRELUDE}; {script}")).current_dir(root).output();
+        let output = shell(root, root, &format!("{PRELUDE}; {script}")).output();
         assert!(output.as_ref().unwrap().status.success(), "{script}: {output:?}");
         for (path, _) in files::read(root).iter().filter(|(path, entry)| before.get(*path) != Some(*entry)) {
             self.kernel.touch(&root.join(path.as_path()));

@@ -237,3 +237,28 @@ fn a_single_run_uses_the_space_that_its_deletions_free() {
         });
     }
 }
+
+#[test]
+fn a_file_that_loses_a_rule_from_outside_the_folder_is_withheld() {
+    let global = ("mkdir -p ../laptop.home/.config/git; git init -q --template=", "../laptop.home/.config/git/ignore");
+    for (setup, file) in [global, ("git init -q --template= ..", "../.gitignore")] {
+        Laptop::test(async |laptop| {
+            laptop.sh(&format!("{setup}; echo env >{file}; touch .kfsignore-git; echo secret | tee env team/env"));
+            assert_eq!(laptop.sync().await.named(), []);
+            laptop.sh(&format!("rm {file}"));
+            assert_eq!(laptop.sync().await.questions(), ["rule_ended: env, team/env"]);
+            assert!(!laptop.server().await.contains("secret"));
+        });
+    }
+}
+
+#[test]
+fn gits_files_are_read_as_bytes() {
+    Laptop::test(async |laptop| {
+        laptop.sh(r"touch .kfsignore-git; cd work; printf '# caf\xe9\nIcon\r\r\n[z-a]\nenv\n' >.gitignore
+            mkdir Icon; echo code >Icon/logo; echo secret | tee env $'Icon\r'");
+        assert_eq!(laptop.sync().await.named(), []);
+        let server = laptop.server().await;
+        assert!(server.contains("Icon/logo=code") && !server.contains("secret"), "{server}");
+    });
+}

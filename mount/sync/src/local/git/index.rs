@@ -2,25 +2,20 @@
 
 use crate::local::{Disk, disk};
 use crate::model::{Hash, Node, RelPath, hash};
-use std::collections::{BTreeMap, BTreeSet};
+use gix_index::entry::Flags;
+use gix_index::extension::link::Bitmaps;
+use gix_index::hash::Kind;
+use gix_index::{Entry, State};
+use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 pub const MAX_INDEX_BYTES: u64 = 32 << 20;
 pub const SHARED_INDEX: &str = "sharedindex.";
 const SIGNATURE: &[u8; 7] = b"DIRC\0\0\0";
-/// An entry starts with ten numbers from `stat`, then has an object id, flags and the path.
-const STAT_BYTES: usize = 40;
-const MTIME_SECS_FIELD: usize = 2;
-const MTIME_NANOS_FIELD: usize = 3;
-const MODE_FIELD: usize = 6;
-const SIZE_FIELD: usize = 9;
-const OBJECT_ID_BYTES: [usize; 2] = [20, 32];
-const EXTENDED_FLAG: u16 = 0x4000;
-const STAGE_MASK: u16 = 0x3000;
-const LENGTH_MASK: u16 = 0xfff;
 
 pub struct Index {
     pub files: BTreeMap<RelPath, CachedStat>,
@@ -38,14 +33,8 @@ pub struct CachedStat {
     size: u32,
 }
 
-struct Entry {
-    /// Empty if it replaces an entry of the shared index.
-    path: Vec<u8>,
-    stat: CachedStat,
-    stage: u16,
-    /// The mode, object and flags.
-    staged: Vec<u8>,
-}
+/// An entry with its path, which is empty if it replaces an entry of the shared index.
+type Named<'a> = (&'a [u8], &'a Entry);
 
 impl Index {
     /// `None` if the file is missing, too large, or no index.
@@ -68,18 +57,18 @@ impl Index {
     /// `bytes` are a version of `file`, beside which a split index has its shared half.
     pub fn parse(bytes: &[u8], file: &Path) -> Option<Index> {
         // The index does not name its hash function. With the wrong one, its parts do not have their stated lengths.
-        let (id_bytes, (mut entries, link)) =
-            OBJECT_ID_BYTES.into_iter().find_map(|id_bytes| Some((id_bytes, parse(bytes, id_bytes)?)))?;
+        let own = [Kind::Sha1, Kind::Sha256].into_iter().find_map(|kind| decode(bytes, kind))?;
+        let shared;
         let mut shared_file = None;
-        if let Some(link) = link {
-            let (id, bitmaps) = link.split_at_checked(id_bytes)?;
-            let id = String::from_iter(id.iter().map(|byte| format!("{byte:02x}")));
-            let shared = shared_file.insert(file.with_file_name(format!("{SHARED_INDEX}{id}")));
-            entries = join(parse(&read_bytes(disk::open(shared).ok()?)?, id_bytes)?.0, entries, bitmaps)?;
+        let mut entries = named(&own);
+        if let Some(link) = own.link() {
+            let path = shared_file.insert(file.with_file_name(format!("{SHARED_INDEX}{}", link.shared_index_checksum)));
+            shared = decode(&read_bytes(disk::open(path).ok()?)?, own.object_hash())?;
+            entries = join(named(&shared), entries, link.bitmaps.as_ref()?)?;
         }
-        let staged = entries.iter().flat_map(|entry| [&entry.staged[..], &entry.path, &[0]]);
-        let digest = hash(&Vec::from_iter(staged).concat());
-        let files = entries.into_iter().map(|entry| (RelPath::new(&entry.path), entry.stat)).collect();
+        let digest = hash(&Vec::from_iter(entries.iter().flat_map(staged)));
+        let files =
+            entries.into_iter().map(|(path, entry)| (RelPath::new(path), CachedStat::in_entry(entry))).collect();
         Some(Index { files, digest, shared_file })
     }
 
@@ -94,6 +83,10 @@ impl CachedStat {
     pub fn of(meta: &Metadata) -> CachedStat {
         CachedStat { mtime_secs: meta.mtime() as u32, mtime_nanos: meta.mtime_nsec() as u32, size: meta.len() as u32 }
     }
+
+    fn in_entry(Entry { stat, .. }: &Entry) -> CachedStat {
+        CachedStat { mtime_secs: stat.mtime.secs, mtime_nanos: stat.mtime.nsecs, size: stat.size }
+    }
 }
 
 fn read_bytes(file: File) -> Option<Vec<u8>> {
@@ -104,89 +97,59 @@ fn read_bytes(file: File) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Returns the entries, and the extension `link` of a split index.
-fn parse(index: &[u8], id_bytes: usize) -> Option<(Vec<Entry>, Option<&[u8]>)> {
-    let (version, rest) = index.strip_prefix(SIGNATURE)?.split_first()?;
-    let (count, mut rest) = rest.split_first_chunk().filter(|_| (2..=4).contains(version))?;
-    let mut entries = Vec::new();
-    let mut path = Vec::new();
-    let mut budget = MAX_INDEX_BYTES as usize;
-    for _ in 0..u32::from_be_bytes(*count) {
-        let flags = u16::from_be_bytes(*rest.get(STAT_BYTES + id_bytes..)?.first_chunk()?);
-        let flags_end = STAT_BYTES + id_bytes + if flags & EXTENDED_FLAG == 0 { 2 } else { 4 };
-        let mut start = flags_end;
-        // Version 4 has no padding, and a varint replaces what the path shares with the previous one.
-        if *version == 4 {
-            start += rest.get(start..)?.iter().position(|byte| byte & 0x80 == 0)? + 1;
-        }
-        let end = start + rest.get(start..)?.iter().position(|byte| *byte == 0)?;
-        let length = usize::from(flags & LENGTH_MASK);
-        path.truncate(if *version == 4 { length.checked_sub(end - start)? } else { 0 });
-        path.extend(&rest[start..end]);
-        budget = budget.checked_sub(length).filter(|_| length == path.len())?;
-        let field = |number: usize| u32::from_be_bytes(rest.as_chunks().0[number]);
-        let stat = CachedStat {
-            mtime_secs: field(MTIME_SECS_FIELD),
-            mtime_nanos: field(MTIME_NANOS_FIELD),
-            size: field(SIZE_FIELD),
-        };
-        let mut staged = [&field(MODE_FIELD).to_be_bytes(), &rest[STAT_BYTES..flags_end]].concat();
-        staged[4 + id_bytes..][..2].copy_from_slice(&(flags & !LENGTH_MASK).to_be_bytes());
-        entries.push(Entry { path: path.clone(), stat, stage: flags & STAGE_MASK, staged });
-        rest = rest.get(if *version == 4 { end + 1 } else { (end + 1).next_multiple_of(8) }..)?;
-    }
-    // Extensions precede the checksum.
-    let mut link = None;
-    while rest.len() != id_bytes {
-        let (size, body) = rest.get(4..)?.split_first_chunk()?;
-        let (body, next) = body.split_at_checked(u32::from_be_bytes(*size) as usize)?;
-        link = link.or(rest.starts_with(b"link").then_some(body));
-        rest = next;
-    }
-    (link.is_some() || entries.iter().all(|entry| !entry.path.is_empty())).then_some((entries, link))
+fn decode(bytes: &[u8], kind: Kind) -> Option<State> {
+    let (state, _) = State::from_bytes(bytes, SystemTime::UNIX_EPOCH.into(), kind, Default::default()).ok()?;
+    (state.link().is_some() || named(&state).iter().all(|(path, _)| !path.is_empty())).then_some(state)
 }
 
-/// Applies a split index to its shared half. Two bitmaps give the shared entries that it deletes and replaces.
-fn join(mut shared: Vec<Entry>, own: Vec<Entry>, mut bitmaps: &[u8]) -> Option<Vec<Entry>> {
-    let deleted = take_bitmap(&mut bitmaps, shared.len())?;
+fn named(state: &State) -> Vec<Named<'_>> {
+    state.entries().iter().map(|entry| (&**entry.path(state), entry)).collect()
+}
+
+/// The mode, object, flags and path. Folders have stored digests of exactly these bytes.
+fn staged((path, entry): &Named) -> Vec<u8> {
+    let flags = entry.flags.bits().to_be_bytes();
+    let (extended, basic) = flags.split_at(2);
+    let extended = if entry.flags.contains(Flags::EXTENDED) { extended } else { &[] };
+    [&entry.mode.bits().to_be_bytes(), entry.id.as_bytes(), basic, extended, path, &[0]].concat()
+}
+
+/// Applies a split index to its shared half. gix does that only for files, but a remote version has none.
+fn join<'a>(shared: Vec<Named<'a>>, own: Vec<Named<'a>>, bitmaps: &Bitmaps) -> Option<Vec<Named<'a>>> {
+    let mut slots = Vec::from_iter(shared.into_iter().map(Some));
     let mut own = own.into_iter();
-    for position in take_bitmap(&mut bitmaps, shared.len())? {
-        let old = shared.get_mut(position)?;
-        *old = Entry { path: std::mem::take(&mut old.path), ..own.next()? };
-    }
-    let kept = shared.into_iter().enumerate().filter(|(position, _)| !deleted.contains(position));
-    let mut entries = Vec::from_iter(kept.map(|(_, entry)| entry).chain(own));
-    entries.sort_by(|one, other| (&one.path, one.stage).cmp(&(&other.path, other.stage)));
+    bitmaps.replace.for_each_set_bit(|position| {
+        slots.get_mut(position)?.as_mut()?.1 = own.next()?.1;
+        Some(())
+    })?;
+    bitmaps.delete.for_each_set_bit(|position| slots.get_mut(position)?.take().map(drop))?;
+    let mut entries = Vec::from_iter(slots.into_iter().flatten().chain(own));
+    entries.sort_by_key(|(path, entry)| (*path, entry.stage_raw()));
     Some(entries)
-}
-
-/// The set bits below `limit` in an EWAH bitmap: each header word gives a run of equal words, and counts the literal
-/// words that follow.
-fn take_bitmap(bytes: &mut &[u8], limit: usize) -> Option<BTreeSet<usize>> {
-    let (count, rest) = bytes.get(4..)?.split_first_chunk()?;
-    let (words, rest) = rest.split_at_checked((u32::from_be_bytes(*count) as usize).checked_mul(8)?)?;
-    *bytes = rest.get(4..)?;
-    let mut words = words.as_chunks().0.iter().map(|word| u64::from_be_bytes(*word));
-    let mut bits = Vec::new();
-    while let Some(header) = words.next().filter(|_| bits.len() < limit) {
-        let run = ((header >> 1) as u32 as usize).saturating_mul(64);
-        bits.extend(std::iter::repeat_n(header & 1 == 1, run.min(limit)));
-        let literals = words.by_ref().take((header >> 33) as usize).take(limit.div_ceil(64));
-        bits.extend(literals.flat_map(|word| (0..64).map(move |bit| (word >> bit) & 1 == 1)));
-    }
-    Some((0..bits.len().min(limit)).filter(|position| bits[*position]).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn the_digest_is_that_of_earlier_releases() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = "git init -q; touch a b; git add a; git add -N b";
+        assert!(crate::simulation::shell(dir.path(), dir.path(), script).status().unwrap().success());
+        let empty_blob = Kind::Sha1.empty_blob();
+        let entry = |flags_and_path: &[u8]| [b"\0\0\x81\xa4", empty_blob.as_bytes(), flags_and_path].concat();
+        let expected = hash(&[entry(b"\0\0a\0"), entry(b"\x40\0\x20\0b\0")].concat());
+        assert_eq!(Index::read(&dir.path().join(".git/index")).unwrap().digest, expected);
+    }
 
     #[test]
     fn every_index_format_gives_its_paths_and_a_digest_that_survives_a_refresh() {
         for (hash, version) in [("sha1", 2), ("sha1", 3), ("sha1", 4), ("sha256", 2), ("sha256", 4)] {
             let dir = tempfile::tempdir().unwrap();
             let index_after = |script: &str| {
-                let output = std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).output().unwrap();
+                let output = crate::simulation::shell(dir.path(), dir.path(), script).output().unwrap();
                 assert!(output.status.success(), "{output:?}");
                 std::fs::read(dir.path().join(".git/index")).unwrap()
             };

@@ -3,36 +3,101 @@
 use super::index::{CachedStat, Index};
 use super::{MAX_LINK_BYTES, repository};
 use crate::local::disk::{self, Disk};
-use crate::model::{DOT_GIT, RelPath};
+use crate::model::{DOT_GIT, RelPath, host};
+use anyhow::{Context, Result};
+use gix_config::file::{Metadata, includes, init};
+use gix_config::path::interpolate;
+use gix_config::{File, Source};
 use proto::message::Change;
 use std::cell::OnceCell;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 pub struct Repository {
+    /// The topmost directory of the work tree in which sync obeys git.
     pub work_tree: RelPath,
-    /// These two can be outside the folder.
+    /// The path from `top` to `work_tree`.
+    pub prefix: RelPath,
+    /// All these can be outside the folder.
+    pub top: PathBuf,
     pub exclude_file: PathBuf,
     pub index_file: PathBuf,
+    own_dir: PathBuf,
+    common_dir: PathBuf,
     /// Most scans meet no ignored or new file, and so do not read it.
     index: OnceCell<Option<Index>>,
+}
+
+/// The settings that change what git ignores.
+pub struct Config {
+    pub global_ignore_file: Option<PathBuf>,
+    pub ignores_case: bool,
 }
 
 impl Repository {
     /// `None` unless `dir` is the top of a work tree.
     pub fn at(disk: &Disk, dir: &RelPath) -> Option<Repository> {
-        let dot_git = disk.join(dir).join(DOT_GIT);
+        Repository::open(&disk.join(dir), dir, RelPath::default())
+    }
+
+    /// The repository whose work tree starts above `dir`. Like git, it searches only one filesystem.
+    pub fn around(disk: &Disk, dir: &RelPath) -> Option<Repository> {
+        let start = disk.join(dir);
+        let device = start.metadata().ok()?.dev();
+        let mut tops = start.ancestors().skip(1).take_while(|top| top.metadata().is_ok_and(|it| it.dev() == device));
+        tops.find_map(|top| {
+            let prefix = RelPath::new(start.strip_prefix(top).ok()?.as_os_str().as_bytes());
+            Repository::open(top, dir, prefix).filter(|it| it.own_dir.join("HEAD").exists())
+        })
+    }
+
+    fn open(top: &Path, work_tree: &RelPath, prefix: RelPath) -> Option<Repository> {
+        let dot_git = top.join(DOT_GIT);
         dot_git.symlink_metadata().ok()?;
-        let own = resolve(&repository(dot_git));
+        let own_dir = resolve(&repository(dot_git));
         // A further work tree has its own index, but shares the rest.
-        let link = disk::open(&own.join("commondir")).and_then(|link| proto::text::read(link, MAX_LINK_BYTES));
-        let common = link.map_or_else(|_| own.clone(), |link| resolve(&own.join(link.trim())));
+        let link = read_line(&own_dir.join("commondir"));
+        let common_dir = link.map_or_else(|| own_dir.clone(), |link| resolve(&own_dir.join(link)));
         Some(Repository {
-            work_tree: dir.clone(),
-            exclude_file: common.join("info/exclude"),
-            index_file: own.join("index"),
+            work_tree: work_tree.clone(),
+            prefix,
+            top: top.to_owned(),
+            exclude_file: common_dir.join("info/exclude"),
+            index_file: own_dir.join("index"),
+            own_dir,
+            common_dir,
             index: OnceCell::new(),
         })
+    }
+
+    pub fn config(&self, disk: &Disk) -> Result<Config> {
+        self.read_config(disk).context("cannot read git's configuration; check it with `git config --list`")
+    }
+
+    fn read_config(&self, disk: &Disk) -> Result<Config> {
+        let variable = &mut |name: &str| host::variable(name, &disk.root);
+        let home = variable("HOME").map(PathBuf::from);
+        let user_dir = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(|| Some(home.as_ref()?.join(".config")));
+        let sources = [Source::System, Source::Git, Source::User, Source::Local, Source::Worktree];
+        let files = sources.into_iter().filter_map(|source| {
+            let dir = if source == Source::Worktree { &self.own_dir } else { &self.common_dir };
+            let file = dir.join(source.storage_location(variable)?);
+            file.is_file().then(|| Metadata::from(source).at(file))
+        });
+        let mut config = File::from_paths_metadata(files, init::Options::default())?.unwrap_or_default();
+        let head = read_line(&self.own_dir.join("HEAD"));
+        let branch_name = head.as_deref().and_then(|head| head.strip_prefix("ref: ")?.try_into().ok());
+        let conditions = includes::conditional::Context { git_dir: Some(&self.own_dir), branch_name };
+        let paths = interpolate::Context { home_dir: home.as_deref(), ..Default::default() };
+        let includes = includes::Options::follow(paths, conditions);
+        config.resolve_includes(init::Options { includes, ..Default::default() })?;
+        let global_ignore_file = match config.path("core.excludesFile") {
+            None => user_dir.map(|dir| dir.join("git/ignore")),
+            Some(path) if path.is_empty() => None,
+            Some(path) => Some(self.top.join(path.interpolate(paths)?)),
+        };
+        Ok(Config { global_ignore_file, ignores_case: config.boolean("core.ignoreCase")?.unwrap_or(false) })
     }
 
     pub fn index(&self) -> Option<&Index> {
@@ -51,13 +116,17 @@ impl Repository {
     }
 
     fn relative(&self, path: &RelPath) -> Option<RelPath> {
-        Change::relative(self.work_tree.bytes(), path.bytes()).map(RelPath::new)
+        Change::relative(self.work_tree.bytes(), path.bytes()).map(|below| self.prefix.join(below))
     }
 }
 
 /// The path of a file in the folder; `None` if it is outside.
 pub fn inside(disk: &Disk, file: &Path) -> Option<RelPath> {
     Some(RelPath::new(file.strip_prefix(&disk.root).ok()?.as_os_str().as_bytes()))
+}
+
+fn read_line(file: &Path) -> Option<String> {
+    Some(disk::open(file).and_then(|file| proto::text::read(file, MAX_LINK_BYTES)).ok()?.trim().to_owned())
 }
 
 /// A submodule's repository may not have arrived yet.

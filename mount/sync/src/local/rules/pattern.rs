@@ -1,80 +1,75 @@
-//! Rewrites a `.gitignore` line so that the `ignore` crate matches it as git does.
-//!
-//! The crate expands braces, lets a class match a slash, has no escapes inside a class, and takes only exactly two
-//! stars for any number of directories.
+//! Parses the lines of ignore files, and matches paths against them.
 
+use super::{RuleKind, Syntax};
 use anyhow::{Result, ensure};
-use std::collections::BTreeSet;
+use gix_ignore::glob::pattern::Case;
+use gix_ignore::glob::{Pattern, wildmatch};
+use unicode_normalization::UnicodeNormalization;
 
-/// No name contains it. At the start of a class, it keeps `!` and `^` literal.
-const FILLER: char = '\0';
+const UTF_8_BOM: &[u8] = "\u{feff}".as_bytes();
+/// The most patterns that the braces of one line may stand for.
+const MAX_EXPANSIONS: usize = 4096;
 
-/// `None` if the line matches nothing.
-pub fn translate(line: &str) -> Result<Option<String>> {
-    if line.starts_with('#') {
-        return Ok(None);
-    }
-    let (negation, mut rest) = line.split_at(usize::from(line.starts_with('!')));
-    let mut glob = negation.to_owned();
-    // The slash that a negated class gets must not anchor the pattern.
-    if rest.contains('[') {
-        let is_anchored = rest.trim_end_matches(' ').trim_end_matches('/').contains('/');
-        glob += if is_anchored { "/" } else { "**/" };
-        rest = rest.strip_prefix('/').unwrap_or(rest);
-    }
-    while let Some(next) = take(&mut rest) {
-        match next {
-            // The crate drops a backslash before a final slash, even an escaped one.
-            '\\' if rest.starts_with('\\') => glob.extend(take(&mut rest).map(|_| r"[\]")),
-            '\\' => glob.extend(['\\'].into_iter().chain(take(&mut rest))),
-            '{' | '}' => glob.extend(['\\', next]),
-            '*' if rest.starts_with("**") => {}
-            '[' => match class(&mut rest)? {
-                Some(class) => glob += &class,
-                None => return Ok(None),
-            },
-            _ => glob.push(next),
+/// A pattern is repeated in each other spelling that it matches.
+pub fn parse(text: &[u8], kind: RuleKind, syntax: Syntax) -> Result<Vec<Pattern>> {
+    let is_own = kind == RuleKind::Kfsignore;
+    // A power cut leaves a run of zeros. Git's files have single ones where a program on Windows has appended UTF-16.
+    let damage: &[u8] = if is_own { &[0] } else { &[0; 3] };
+    let mut patterns = Vec::new();
+    for (number, line) in (1..).zip(lines(text)) {
+        ensure!(
+            !line.windows(damage.len()).any(|bytes| bytes == damage),
+            "line {number} has a NUL byte, so the file is damaged; restore or rewrite it"
+        );
+        let mut spellings = vec![line.to_vec()];
+        if is_own && syntax == Syntax::GitAndBraces && !line.starts_with(b"#") {
+            spellings = expand_braces(line);
+            ensure!(spellings.len() <= MAX_EXPANSIONS, "line {number} has too many alternatives in braces; split it");
+        }
+        for spelling in spellings {
+            patterns.extend(parse_line(&spelling));
+            patterns.extend(composed(&spelling).filter(|_| is_own).and_then(|line| parse_line(&line)));
         }
     }
-    Ok(Some(glob))
+    Ok(patterns)
 }
 
-/// Translates the text after `[`. `None` if the class is not closed.
-fn class(rest: &mut &str) -> Result<Option<String>> {
-    let is_negated = rest.starts_with(['!', '^']) && take(rest).is_some();
-    let (mut ascii, mut others) = (BTreeSet::new(), String::new());
-    while !rest.starts_with(']') || ascii.is_empty() && others.is_empty() {
-        if let Some(end) =
-            rest.find(']').filter(|end| *end > 2 && rest.starts_with("[:") && rest[..*end].ends_with(':'))
-        {
-            others += &rest[..=end];
-            *rest = &rest[end + 1..];
-            continue;
-        }
-        let Some(first) = take_escaped(rest) else { return Ok(None) };
-        let is_range = rest.starts_with('-') && !rest.starts_with("-]") && take(rest).is_some();
-        let last = if is_range { take_escaped(rest).unwrap_or(first) } else { first };
-        ensure!(first <= last, "the range {first}-{last} is reversed");
-        ascii.extend(first..=last.min('\x7f'));
-        if !last.is_ascii() {
-            others.extend(is_range.then_some([first.max('\x7f'), '-']).into_iter().flatten().chain([last]));
-        }
+/// As in git, a CR that precedes no LF belongs to its line.
+pub fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.strip_prefix(UTF_8_BOM).unwrap_or(text).split(|byte| *byte == b'\n')
+}
+
+/// `None` for a comment or an empty line.
+pub fn parse_line(line: &[u8]) -> Option<Pattern> {
+    // Git stops at a NUL byte. The first newline keeps gix from dropping a byte order mark that git would keep.
+    let line = line.split(|byte| *byte == 0).next()?;
+    gix_ignore::parse(&[b"\n", line, b"\n"].concat(), false).next().map(|(pattern, ..)| pattern)
+}
+
+pub fn matches(pattern: &Pattern, path: &[u8], is_dir: bool, case: Case) -> bool {
+    let name_start = path.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
+    let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
+    pattern.matches_repo_relative_path(path.into(), name_start, Some(is_dir), case, mode)
+}
+
+/// The text in Unicode's NFC, if that differs. Names from macOS are often in NFD, while typed text is not.
+pub fn composed(bytes: &[u8]) -> Option<Vec<u8>> {
+    let text = str::from_utf8(bytes).ok().filter(|text| !text.is_ascii())?;
+    Some(String::from_iter(text.nfc()).into_bytes()).filter(|composed| composed != bytes)
+}
+
+/// The line and all that its braces stand for. It stops once there are too many.
+fn expand_braces(line: &[u8]) -> Vec<Vec<u8>> {
+    let mut lines = vec![line.to_vec()];
+    let mut next = 0;
+    while let Some(line) = lines.get(next).filter(|_| lines.len() <= MAX_EXPANSIONS).cloned() {
+        next += 1;
+        // The last opening brace is an innermost one.
+        let is_opening = |at: &usize| line[*at] == b'{' && !line[..*at].ends_with(b"\\");
+        let Some(open) = (0..line.len()).rfind(is_opening) else { continue };
+        let Some(close) = (open..line.len()).find(|at| line[*at] == b'}') else { continue };
+        let alternatives = line[open + 1..close].split(|byte| *byte == b',').filter(|it| !it.is_empty());
+        lines.extend(alternatives.map(|middle| [&line[..open], middle, &line[close + 1..]].concat()));
     }
-    take(rest);
-    ascii.remove(&'/');
-    ascii.extend(is_negated.then_some('/'));
-    // `]` is literal only at the start, and `-` only at the end.
-    let (start, end) = (ascii.take(&']').unwrap_or(FILLER), ascii.take(&'-'));
-    let members = String::from_iter(ascii.into_iter().chain(end));
-    Ok(Some(format!("[{}{start}{others}{members}]", if is_negated { "!" } else { "" })))
-}
-
-fn take_escaped(rest: &mut &str) -> Option<char> {
-    take(rest).and_then(|next| if next == '\\' { take(rest) } else { Some(next) })
-}
-
-fn take(rest: &mut &str) -> Option<char> {
-    let next = rest.chars().next()?;
-    *rest = &rest[next.len_utf8()..];
-    Some(next)
+    lines
 }
