@@ -55,7 +55,7 @@ impl User {
     fn kfs(&self, words: &str) -> Invocation {
         let mut command = std::process::Command::new(&self.program);
         command.args(words.split(' ')).current_dir(self.home.path()).env("KFS_CONFIG", &self.config);
-        command.env("KFS_SYNC_NOTIFY", "none");
+        command.env("KFS_SYNC_NOTIFY", "none").env("GIT_CONFIG_GLOBAL", harness::command::git_config().unwrap());
         // A paired folder remembers the credential.
         if words.contains("--init") || !["sync", "status", "flush"].iter().any(|name| words.starts_with(name)) {
             command.args(["--credential", "cred"]);
@@ -201,12 +201,12 @@ fn a_second_write_to_a_mapped_page_is_synced() {
     unsafe {
         let page =
             mmap(std::ptr::null_mut(), 1, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, file, 0).unwrap();
-        for byte in *b"12" {
-            page.cast::<u8>().write_volatile(byte);
-            user.pair(&["a"]);
-        }
+        page.cast::<u8>().write_volatile(b'1');
+        user.pair(&["a"]);
+        page.cast::<u8>().write_volatile(b'2');
         munmap(page, 1).unwrap();
     }
+    user.sync(&["a"]);
     assert_eq!(user.kfs("get /s/file -").finish().unwrap().text(), "2");
 }
 

@@ -5,7 +5,7 @@ mod content;
 pub mod journal;
 pub mod ledger;
 pub mod transfers;
-mod unclosed;
+pub mod unclosed;
 mod unsent;
 
 use crate::local::{Disk, Staged, conflict, disk, git};
@@ -25,12 +25,14 @@ use proto::{Ino, Name};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use transfers::Transfers;
+use unclosed::Overwrites;
 
 pub struct Executor<'a> {
     pub disk: &'a Disk,
     pub remote: &'a Namespaces,
     pub transfers: &'a Transfers,
     pub journal: &'a Journal,
+    pub overwrites: &'a Overwrites,
     pub base: Snapshot,
     pub items: &'a Items,
     pub progress: &'a ProgressBar,

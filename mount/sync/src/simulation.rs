@@ -23,6 +23,7 @@ mod script;
 mod share_keys;
 mod shrink;
 mod world;
+mod writers;
 
 pub use kernel::{current_host, shell, variable};
 

@@ -8,6 +8,7 @@ pub mod start;
 
 use crate::apply::ledger::{Ledger, RolledBack};
 use crate::apply::transfers::Transfers;
+use crate::apply::unclosed::Overwrites;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::{Disk, conflict};
 use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
@@ -59,6 +60,7 @@ pub struct Syncer<'a> {
     reloader: Reloader,
     retries: Retries,
     transfers: Transfers,
+    overwrites: Overwrites,
     merge: Option<Merge>,
     flushes: Waiters,
     growing: Growing,
@@ -94,6 +96,7 @@ impl<'a> Syncer<'a> {
             differences: Differences::default(),
             exposed: Exposed::default(),
             reloader: Reloader::default(),
+            overwrites: Overwrites::default(),
             merge,
             flushes: Waiters::default(),
             growing: Growing::default(),

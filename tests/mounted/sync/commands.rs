@@ -22,7 +22,7 @@ fn history_commands_wait_for_sync_or_say_that_it_is_behind() {
     user.sh("mkdir -p a/d; echo one >a/file; touch a/d/{1..12}");
     user.pair(&["a"]);
     user.in_folder(
-        "says 'not running' kfs snapshot create one; says 'not running' kfs diff file --at one
+        "kfs snapshot create one; says 'not running' kfs diff file --at one
          says '^restored .* on the server$' kfs restore file --at one",
     );
     let _syncer = user.keep_syncing("a");
@@ -34,6 +34,24 @@ fn history_commands_wait_for_sync_or_say_that_it_is_behind() {
          mv d ..; fails --undo-deletes kfs undelete -r d; fails --undo-deletes kfs restore d --at one
          rm file; kfs undelete file; grep one file",
     );
+}
+
+#[test]
+fn a_flush_fails_while_a_file_is_half_overwritten() {
+    let user = User::add(shared(), "agree-half");
+    user.sh("mkdir a; echo old >a/file");
+    user.pair(&["a"]);
+    let mut file = fs::File::create(user.home.join("a/file")).unwrap();
+    file.write_all(b"half").unwrap();
+    user.fails("flush a --timeout 3s", "timed out");
+    let _syncer = user.start("sync a");
+    eventually("the wait", || user.status("a")["pending"]["items"][0]["path"] == "file");
+    user.fails("flush a --timeout 3s", "timed out");
+    assert_eq!(user.output("cat /s/file"), "old\n");
+    file.write_all(b" and rest").unwrap();
+    drop(file);
+    user.output("flush a");
+    assert_eq!(user.output("cat /s/file"), "half and rest");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 impl Executor<'_> {
     pub(super) async fn upload(&self, path: &RelPath, item: &Item) -> Result<Base> {
+        self.await_local_close(path, item)?;
         let (local, target) = (node(item, Side::Local), self.target(path, item).await?);
         let uploader = &self.remote.of(target.dir).uploader;
         if local.kind == FileKind::Symlink {
@@ -32,6 +33,10 @@ impl Executor<'_> {
             Subject::Upload { ino: local.id.ino, mode: local.mode, to: target.dir.namespace() },
         );
         let sent = self.transfers.uploads.get(order, async || self.sending(path, item, target.clone()).await).await?;
+        // The upload takes growth for an append, but a program may have begun to overwrite the file meanwhile.
+        if sent.local.size != local.size {
+            self.await_local_close(path, item)?;
+        }
         let attr = uploader.publish(sent.uploaded, &Target { mtime: Some(sent.local.mtime), ..target }).await?;
         Ok(Base { nodes: Sides { local: sent.local, remote: Node::remote(&attr) }, content: sent.content })
     }

@@ -8,7 +8,7 @@ pub enum Busy {
     #[error("a program has it open for writing; close it there")]
     Open,
     /// It ends by itself, so the path stays pending and never counts as an error.
-    #[error("a program on a mount is overwriting it")]
+    #[error("a program is overwriting it")]
     Overwriting,
     #[error("it depends on another change that has failed")]
     Blocked,

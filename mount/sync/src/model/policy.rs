@@ -113,12 +113,13 @@ pub fn journals_of(database: &RelPath) -> [RelPath; 3] {
 }
 
 /// The prerequisites that a copy of this file satisfies.
-pub fn provided_by(path: &RelPath, size: u64) -> impl Iterator<Item = Prerequisite> {
+pub fn provided_by(path: &RelPath, size: u64, replaces: bool) -> impl Iterator<Item = Prerequisite> {
     let dir = path.parent();
     let (is_pack, is_loose) = (dir.name() == b"pack", dir.name().len() == 2);
     let has_objects = dir.parent().name() == b"objects" && (is_pack || is_loose && is_large(size));
     let objects = has_objects.then(|| Prerequisite::GitObjects { repository: dir.parent().parent() });
-    objects.into_iter().chain(is_large(size).then(|| Prerequisite::Database(path.clone())))
+    // A small database is late too, if it waits for its writer.
+    objects.into_iter().chain((is_large(size) || replaces).then(|| Prerequisite::Database(path.clone())))
 }
 
 /// The prerequisites that must be synced before this path is copied or deleted.
@@ -134,6 +135,6 @@ pub fn required_by(path: &RelPath, is_delete: bool) -> Vec<Prerequisite> {
     objects.chain(database_of(path).map(Prerequisite::Database)).collect()
 }
 
-fn database_of(journal: &RelPath) -> Option<RelPath> {
+pub fn database_of(journal: &RelPath) -> Option<RelPath> {
     JOURNAL_SUFFIXES.iter().find_map(|suffix| journal.bytes().strip_suffix(suffix.as_bytes())).map(RelPath::new)
 }

@@ -65,7 +65,8 @@ impl Dependencies {
 fn provides(Action { path, step }: &Action, items: &Items) -> Option<Vec<(Side, Need)>> {
     let Step::Copy(side) = *step else { return None };
     let source = items[path].now[side.other()]?;
-    Some(provided_by(path, source.size).map(Need::Content).chain(moved(source)).map(|need| (side, need)).collect())
+    let content = provided_by(path, source.size, items[path].now[side].is_some());
+    Some(content.map(Need::Content).chain(moved(source)).map(|need| (side, need)).collect())
 }
 
 fn needs(action: &Action, items: &Items) -> Vec<(Side, Need)> {

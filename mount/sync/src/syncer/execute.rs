@@ -30,13 +30,15 @@ impl Syncer<'_> {
         let new_bar = || if bytes == 0 { work.counter() } else { self.monitor.reporter.progress(work) };
         let bar = self.transfers.progress(bytes, new_bar);
         self.monitor.set_progress(&bar);
-        let Syncer { disk, ledger, monitor, retries, remote, transfers, survey, .. } = self;
+        let Syncer { disk, ledger, monitor, retries, remote, transfers, overwrites, survey, .. } = self;
+        overwrites.forget_closed(disk);
         let journal = &Journal::default();
         let new_dirs =
             RefCell::new(ledger.state.meta().root.map(|ino| (RelPath::default(), ino)).into_iter().collect());
         let base = ledger.state.snapshot()?;
         let (progress, unprotected) = (&bar, RefCell::default());
-        let mut executor = Executor { disk, remote, transfers, journal, base, items, progress, new_dirs, unprotected };
+        let mut executor =
+            Executor { disk, remote, transfers, journal, overwrites, base, items, progress, new_dirs, unprotected };
         let background = Vec::from_iter(transfers.paths().into_iter().filter(|path| !items.contains_key(path)));
         let (mut next, mut renamed, mut has_freed_space) = (0, Vec::new(), false);
         while next < actions.len() {
