@@ -192,6 +192,20 @@ fn a_conflict_or_deletion_of_an_ignore_file_publishes_nothing() {
 }
 
 #[test]
+fn invitations_and_recovery_keys_stay_under_any_name() {
+    let user = User::add(shared(), "sync-invite");
+    user.sh("mkdir a; echo old >a/notes; echo 'The file has kfs_invitation = 1.' >a/manual");
+    user.pair(&["a"]);
+    let add = shared().server_command(&["user", "add", "sync-invited", "--quota", "1G", "--invite"]);
+    add.arg(user.home.join("a/new")).finish().unwrap();
+    fs::copy(shared().dir().join("recovery.key"), user.home.join("a/notes")).unwrap();
+    user.sh(r"sed 's/$/\r/' a/new | iconv -t UTF-16 >a/mailed");
+    user.sync(&["a"]);
+    assert_eq!(user.output("ls /s") + &user.output("cat /s/notes"), "manual\nnotes\nold\n");
+    assert_eq!(user.status("a")["skipped"]["count"], 3);
+}
+
+#[test]
 fn a_second_write_to_a_mapped_page_is_synced() {
     use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
     let user = User::add(shared(), "sync-mmap");

@@ -19,8 +19,8 @@ use crate::model::{
 };
 use crate::plan::renames;
 use crate::privacy::{
-    Cause, Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links, may_upload_tracked, own_file_reason,
-    withheld_reason,
+    Cause, Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links, is_issued_secret, may_upload_tracked,
+    own_file_reason, withheld_reason,
 };
 use crate::remote::{Entrance, Namespaces};
 use crate::state::{Pairing, Snapshot, Update};
@@ -553,6 +553,11 @@ impl Scanner<'_> {
                     self.found.errors.push((path.clone(), error.into()));
                     item.skip = Some(Skip::Unreadable);
                 }
+            }
+            let unsent = item.now.local.filter(|_| item.skip.is_none() && (item.is_edited || item.base.is_none()));
+            if unsent.is_some_and(|local| is_issued_secret(self.disk, path, local)) {
+                self.found.skipped.insert(path.clone(), own_files::REASON.into());
+                item.skip = Some(Skip::Excluded);
             }
         }
         item

@@ -23,6 +23,10 @@ pub const REASON: &str = "kfs's own logins, secrets and state stay on their mach
 const MIN_CLUSTER_DIGITS: usize = 8;
 const MAX_FORMER_FILES: usize = 256;
 const MAX_SECRET_BYTES: u64 = 1 << 20;
+/// How the secret files that kfs writes begin, after any comments.
+const SECRET_TITLES: [&str; 4] =
+    ["kfs_invitation =", "kfs recovery key, version", "kfs cluster key, version", "kfs device credential, version"];
+const MAX_TITLE_OFFSET: u64 = 1024;
 
 /// The files and directories that kfs uses on this machine.
 #[derive(Default)]
@@ -173,6 +177,13 @@ pub fn is_saved_credential(path: &Path) -> bool {
         && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
         // A shorter path means that the user has named the directory of logins, which is then copied.
         && path.iter().count() > 2
+}
+
+/// Whether the content begins like an invitation, a recovery key, a cluster key or a credential.
+pub fn has_secret_format(content: impl Read) -> bool {
+    let Ok(start) = proto::text::read(content.take(MAX_TITLE_OFFSET), MAX_TITLE_OFFSET) else { return false };
+    let first = start.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
+    first.is_some_and(|line| SECRET_TITLES.iter().any(|title| line.starts_with(title)))
 }
 
 /// The absolute forms of a path, with none, some or all of its symlinks resolved.

@@ -1,6 +1,6 @@
 //! Follows which files are kfs's own while keys are rotated, and remembers the retired ones, which may still be valid.
 
-use crate::local::{Disk, hash_blocks};
+use crate::local::{Disk, disk, hash_blocks};
 use crate::model::{Hash, Item, Node, RelPath, Side, is_reserved};
 use kfs_engines::transfer::own_files::{self, Exclusions, OwnFiles};
 use proto::message::FileKind;
@@ -66,6 +66,13 @@ impl Secrets {
 fn blocks(path: &RelPath, node: Node, disk: &Disk) -> Option<Vec<Hash>> {
     let has_content = node.kind == FileKind::File && (1..=MAX_HASHED_BYTES).contains(&node.size);
     has_content.then(|| hash_blocks(&disk.join(path), node).ok())?
+}
+
+/// Whether the file is an invitation, a key or a credential that kfs has written, for whatever machine.
+pub fn is_issued_secret(disk: &Disk, path: &RelPath, node: Node) -> bool {
+    node.kind == FileKind::File
+        && (1..=MAX_HASHED_BYTES).contains(&node.size)
+        && disk::open(&disk.join(path)).is_ok_and(own_files::has_secret_format)
 }
 
 /// Why an entry is skipped to protect kfs's own files. Reserved names are skipped without a report.
