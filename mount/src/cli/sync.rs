@@ -116,6 +116,11 @@ pub(super) fn pair(dir: PathBuf, remote: OsString) -> Result<()> {
     sync(&SyncArgs { dir, init: Some(remote), once: true, ..SyncArgs::default() }, None)
 }
 
+/// `kfs sync DIR --once`.
+pub(super) fn once(dir: PathBuf) -> Result<()> {
+    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, None)
+}
+
 /// `kfs flush` for a folder whose sync is not running.
 pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
     let _turn = Turn::wait(&dir, Some(deadline))?;

@@ -1,7 +1,7 @@
 //! Lets a command, which acts on the server, wait for the sync of the folder that it runs in.
 
 use super::{Origin, from_root};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use kfs_engines::report::Reporter;
 use kfs_sync::status::commands;
 use kfs_sync::status::lag::Lag;
@@ -30,6 +30,20 @@ impl FolderSync {
 
     pub fn is_in_folder(&self) -> bool {
         self.remote_root.is_some()
+    }
+
+    /// The folder, if no sync is running there.
+    pub fn stopped_folder(&self) -> Option<PathBuf> {
+        (self.is_in_folder() && !kfs_sync::status::is_running(&self.dir)).then(|| self.dir.clone())
+    }
+
+    /// Like [`Self::before_reading`], but fails unless the server lacks only what sync leaves out on purpose.
+    pub async fn before_snapshot(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
+        match self.wait(paths, reporter).await? {
+            lag @ (None | Some(Lag::Omitted { .. })) => self.warn(lag, reporter),
+            Some(lag) => bail!("no snapshot was created, because it would lack changes: {}", lag.describe(&self.dir)),
+        }
+        Ok(())
     }
 
     /// Waits until the server has the folder's changes, or warns.

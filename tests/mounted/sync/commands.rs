@@ -37,6 +37,20 @@ fn history_commands_wait_for_sync_or_say_that_it_is_behind() {
 }
 
 #[test]
+fn a_snapshot_has_the_folders_changes_or_fails() {
+    let user = User::add(shared(), "agree-snapshot");
+    user.sh("mkdir a; echo old >a/file");
+    user.pair(&["a"]);
+    user.in_folder("echo new >file; kfs snapshot create stopped; kfs get file - --at stopped | cmp - file");
+    user.sh("ln -s missing a/.kfsignore; echo newer >a/file");
+    user.in_folder("fails 'no snapshot was created' kfs snapshot create stuck");
+    let _syncer = user.start("sync a");
+    eventually("the error", || user.status("a")["state"] == "incomplete");
+    user.in_folder("fails 'no snapshot was created.*kfsignore' kfs snapshot create stuck");
+    assert_eq!(user.output("snapshot list").lines().count(), 1);
+}
+
+#[test]
 fn a_flush_fails_while_a_file_is_half_overwritten() {
     let user = User::add(shared(), "agree-half");
     user.sh("mkdir a; echo old >a/file");

@@ -42,6 +42,10 @@ impl Scope {
     ) -> anyhow::Result<()> {
         let location = Location::find_or_default(&self.access, self.share.clone())?;
         let sync = location.folder_sync();
+        let stopped = sync.stopped_folder().filter(|_| awaits_sync);
+        if let Some(dir) = stopped.clone() {
+            crate::cli::sync::once(dir).context("no snapshot was created, because the folder could not be synced")?;
+        }
         connection::read(if is_change { location.writable()? } else { location }, async |home, paths| {
             let tree = home.enter(&paths[0]).await?;
             ensure!(
@@ -57,8 +61,8 @@ impl Scope {
                 );
                 proto::errln!("kfs: this applies to {}", scope_name(&tree, &paths[0]).await?);
             }
-            if awaits_sync {
-                sync.before_reading(&[tree.root_path(&paths[0])?], &Terminal::default()).await?;
+            if awaits_sync && stopped.is_none() {
+                sync.before_snapshot(&[tree.root_path(&paths[0])?], &Terminal::default()).await?;
             }
             work(&tree).await
         })
