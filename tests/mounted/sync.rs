@@ -196,8 +196,8 @@ fn invitations_and_recovery_keys_stay_under_any_name() {
     let user = User::add(shared(), "sync-invite");
     user.sh("mkdir a; echo old >a/notes; echo 'The file has kfs_invitation = 1.' >a/manual");
     user.pair(&["a"]);
-    let add = shared().server_command(&["user", "add", "sync-invited", "--quota", "1G", "--invite"]);
-    add.arg(user.home.join("a/new")).finish().unwrap();
+    let add = shared().server_command(&["user", "add", "sync-invited", "--quota", "1G"]);
+    add.arg("--invite").arg(user.home.join("a/new")).finish().unwrap();
     fs::copy(shared().dir().join("recovery.key"), user.home.join("a/notes")).unwrap();
     user.sh(r"sed 's/$/\r/' a/new | iconv -t UTF-16 >a/mailed");
     user.sync(&["a"]);
