@@ -6,7 +6,7 @@
 use proto::message::{Extension, InitialContent, PathLookup, Preflight, Relative, Relocate, ShareTransfer};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
-pub const MACHINE_VERSION: u32 = 7;
+pub const MACHINE_VERSION: u32 = 8;
 
 /// The highest version that a machine accepts. Upgrade tests get one extra version, which only chains hashes
 /// differently.
@@ -104,6 +104,12 @@ pub enum Feature {
     LastUse,
     /// One request can look up a whole path.
     PathLookups,
+    /// Every server understands the scope of a `ShrinkHistory` record.
+    ThinningScopes,
+    /// A new home has mode 700.
+    PrivateHomes,
+    /// A user's mounts get equal allowances, whichever came first.
+    EqualAllowances,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -142,6 +148,7 @@ impl Feature {
             Self::TransferProofs => 5,
             Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
             Self::Overshoot | Self::DamageReports | Self::LastUse => 7,
+            Self::ThinningScopes | Self::PrivateHomes | Self::EqualAllowances => 8,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

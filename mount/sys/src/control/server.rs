@@ -29,7 +29,7 @@ const COMMANDS_MAX: usize = 64;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request is one short line.
 const MAX_REQUEST_BYTES: u64 = 4096;
-pub const RELAYED_MACHINE_VERSION: u32 = 7;
+pub const RELAYED_MACHINE_VERSION: u32 = 8;
 
 /// A running drain. Resolves to the amount that could not be sent, or to an error.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
