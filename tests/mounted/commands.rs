@@ -112,7 +112,7 @@ fn a_renamed_directory_is_not_confused_with_its_successor() {
 fn the_fstab_account_uses_its_own_login() {
     shared().user_add("fstab-account").unwrap();
     shared().user_add("fstab-member").unwrap();
-    let mount = shared().mount_with("fstab-account", "allow_other,uid=54321,gid=54321").unwrap();
+    let mount = shared().mount_for_all("fstab-account", "allow_other,uid=54321,gid=54321").unwrap();
     let body = r#"
         install -m 644 "$KFS_CONFIG" "$1/config.toml"; chown 54321 "$1"
         export HOME=$1 KFS_CONFIG=$1/config.toml; unset XDG_STATE_HOME XDG_RUNTIME_DIR KFS_USER KFS_PASSWORD_FILE

@@ -277,6 +277,13 @@ impl Cluster {
         Mount::start(self.mount_command(user, options, &dir), dir)
     }
 
+    /// Mounts, and opens the home's root for a test that acts as other local users.
+    pub fn mount_for_all(&self, user: &str, options: &str) -> Result<Mount> {
+        let mount = self.mount_with(user, options)?;
+        crate::sh(mount.path(), "chmod 755 .", &[])?;
+        Ok(mount)
+    }
+
     /// Mounts on an existing directory, such as an earlier mountpoint.
     pub fn mount_at(&self, user: &str, options: &str, dir: &Path) -> Result<Mount> {
         Mount::start(self.mount_command(user, options, dir), dir.to_owned())

@@ -46,7 +46,7 @@ fn random_operations_do_what_they_do_on_a_local_disk() {
         (true, true) => "allow_other,suid",
         (true, false) => "allow_other,suid,dev",
     };
-    let (mount, cold) = (shared().mount_with(user, options).unwrap(), shared().mount_with(user, options).unwrap());
+    let (mount, cold) = (shared().mount_for_all(user, options).unwrap(), shared().mount_with(user, options).unwrap());
     // The operations run on a thread with its own credentials and umask.
     let player = || {
         // SAFETY: `unshare` takes no pointers and affects only this thread.

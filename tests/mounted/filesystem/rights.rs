@@ -28,7 +28,7 @@ const PROLOGUE: &str = r#"
 fn same_as_on_a_disk(user: &str, script: &str) -> String {
     let scratch = Scratch::new(user);
     shared().user_add(user).unwrap();
-    let mount = shared().mount_with(user, "allow_other,suid,dev").unwrap();
+    let mount = shared().mount_for_all(user, "allow_other,suid,dev").unwrap();
     let script = format!("{PROLOGUE}{script}");
     let [disk, kfs] = [scratch.path(), mount.path()].map(|path| {
         let dir = path.join("here");

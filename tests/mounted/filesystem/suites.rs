@@ -20,6 +20,7 @@ const PROLOGUE: &str = r#"
     mount -t tmpfs -o mode=755 none /mnt
     mkdir /mnt/kfs /mnt/other
     mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other"
+    chmod 755 /mnt/kfs
 "#;
 
 const PJDFSTEST: &str = r#"

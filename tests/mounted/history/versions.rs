@@ -128,7 +128,7 @@ fn bad_requests_are_explained_and_change_nothing() {
 #[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
 fn only_the_mounts_owner_may_use_its_login() {
     shared().user_add("lender").unwrap();
-    let mount = shared().mount_with("lender", "allow_other").unwrap();
+    let mount = shared().mount_for_all("lender", "allow_other").unwrap();
     let body = "echo x > f; fails 'only the owner' setpriv --reuid 65534 --regid 65534 --clear-groups kfs versions f";
     script(shared(), &mount, body, &[]);
 }

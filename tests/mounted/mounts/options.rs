@@ -102,6 +102,19 @@ fn without_a_lasting_state_directory_closed_files_need_no_journal() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
+fn allow_other_admits_only_the_owner_of_a_new_home() {
+    ["private", "private-peer"].iter().for_each(|user| shared().user_add(user).unwrap());
+    let mount = shared().mount_with("private", "allow_other,uid=1001,gid=1001").unwrap();
+    sh(mount.path(), "umask 022; echo text > file; mkdir team", &[]).unwrap();
+    let reads = |id: u32| sh(mount.path(), &format!("setpriv --reuid {id} --regid {id} --clear-groups cat file"), &[]);
+    assert_eq!(reads(1001).unwrap(), "text\n");
+    assert!(format!("{:#}", reads(1002).unwrap_err()).contains("Permission denied"));
+    shared().kfs("private", &["share", "/team", "private-peer"]).finish().unwrap();
+    assert_eq!(sh(mount.path(), "stat -Lc %a . Shared/private/team", &[]).unwrap(), "700\n755\n");
+}
+
+#[test]
 fn compat32_keeps_inode_numbers_offsets_and_counts_within_32_bits() {
     let plain = mounted("compat32");
     let mount = shared().mount_with("compat32", "compat32").unwrap();

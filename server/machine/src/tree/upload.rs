@@ -2,6 +2,7 @@
 //! checks precede the first write, so a refused request changes nothing.
 
 use super::{accessed, acl, inode_ranges, rename, save_inode, space, write, xattr_quota};
+use crate::features::Feature;
 use crate::history;
 use crate::rows::{
     DirentRow, InodeRow, NamespaceRow, Transaction, ValueRow, bytes_total, covering_lease, dirent_key, inode_key,
@@ -249,10 +250,12 @@ pub fn ensure_root(txn: &mut Transaction, namespace: NamespaceId, now: Time) {
     if txn.rows.exists(root) {
         return;
     }
+    // A share's root gets the mode of the shared folder later.
+    let is_private = txn.ctx.has(Feature::PrivateHomes) && !namespace.is_share();
     let attr = Attr {
         ino: root,
         kind: FileKind::Dir,
-        mode: 0o755,
+        mode: if is_private { 0o700 } else { 0o755 },
         uid: Owner::Namespace,
         gid: Owner::Namespace,
         nlink: 2,
