@@ -5,6 +5,7 @@
 //! * A session gets only quota that is neither used nor reserved, and returns its unused part when that is recalled.
 //! * The reservations of silent sessions block nobody, and none blocks a change that waits for its reply. So usage and
 //!   reservations together can exceed the quota, by at most [`tree::max_overshoot`].
+//! * A user's sessions have equal parts for their allowances. One that lacks its part has the larger ones reduced.
 //! * A change with a reservation is never refused for quota.
 //! * A session may add without a reservation until its first `Reserve` shows that it knows of the quota.
 //! * A silent session's reservation stays for its successor's replay, as long as its uploads do.
@@ -222,7 +223,8 @@ impl Quotas {
         let grace_ms = if part { 0 } else { RECALL_GRACE_MS };
         let silent = self.holders(home, of).filter(|(id, _)| *id != to.session);
         let silent = silent.filter(|(id, _)| can_overshoot && sessions.ignores_recall(txn.ctx.now, *id, of, grace_ms));
-        let blocking = others.saturating_sub(overshoot.min(total(silent)));
+        let silent = total(silent);
+        let blocking = others.saturating_sub(overshoot.min(silent));
         let available = quota.saturating_sub(used).saturating_sub(blocking);
 
         // The client already counts its queued changes as spent, but they still need their reservation.
@@ -242,11 +244,15 @@ impl Quotas {
         let unassigned = overshoot.min(quota).saturating_sub(others);
         // Later sessions take smaller parts, so that some is left for the next.
         let parts = 2 + self.holders(home, of).filter(|(id, _)| *id != to.session).count() as u64;
-        let max_extra = if can_overshoot { (unassigned / parts).saturating_sub(keeps) } else { u64::MAX };
+        let divisible = overshoot.min(quota).saturating_sub(silent).min(quota.saturating_sub(used));
+        let equal_part = match txn.ctx.has(Feature::EqualAllowances) {
+            true => divisible / (1 + self.claimants(sessions, home, of)),
+            false => 0,
+        };
+        let growth_in = |room: u64| (room / parts).max(equal_part.min(room / 2)).saturating_sub(keeps);
+        let max_extra = if can_overshoot { growth_in(unassigned) } else { u64::MAX };
         let amount = match free.checked_sub(need) {
-            Some(_) if need == 0 && can_overshoot => {
-                extra.min(max_extra).min((available / parts).saturating_sub(keeps))
-            }
+            Some(_) if need == 0 && can_overshoot => extra.min(max_extra).min(growth_in(available)),
             Some(left) => need + extra.min(left / EXTRA_RESERVATION_DIVISOR).min(max_extra),
             None if part || !may_free_up => free,
             None => 0,
@@ -254,6 +260,10 @@ impl Quotas {
         self.set_reservation(sessions, namespace, to.session, of, keeps + amount);
         if can_overshoot && is_accepted && (keeps < keep || keeps > available) {
             sessions.recall_reservation(txn, to.session, of);
+        }
+        // The margin keeps a slowly filling quota from causing a recall at each request.
+        if need == 0 && amount < extra && keeps + amount < equal_part - equal_part / 4 {
+            self.reduce_allowances(txn, sessions, home, of, equal_part);
         }
         if full && need > 0 {
             return Err(Refusal::NoSpace);
@@ -264,6 +274,30 @@ impl Quotas {
             }
         }
         Ok(Outcome::Reserved { amount, more: amount < need && may_free_up })
+    }
+
+    /// The number of sessions that hold some of a home's quota, or may ask for it.
+    fn claimants(&self, sessions: &Sessions, home: NamespaceId, of: Resource) -> u64 {
+        let live = sessions.live().iter().filter(|(id, live)| quota_namespace(sessions, **id, live.namespace) == home);
+        let ended = self.holders(home, of).filter(|(id, _)| !sessions.live().contains_key(id));
+        (live.count() + ended.count()) as u64
+    }
+
+    /// Makes the sessions that hold more than `part` return their reservation, and ask again at once.
+    fn reduce_allowances(
+        &self,
+        txn: &mut Transaction,
+        sessions: &mut Sessions,
+        home: NamespaceId,
+        of: Resource,
+        part: u64,
+    ) {
+        for (id, held) in self.holders(home, of) {
+            if held > part && !sessions.ignores_recall(txn.ctx.now, id, of, 0) {
+                sessions.recall_reservation(txn, id, of);
+                sessions.notify_limited(txn, id, of);
+            }
+        }
     }
 
     /// Recalls the reservations if they no longer fit the quota together.

@@ -69,7 +69,8 @@ fn a_silent_session_blocks_nobody_and_its_writes_are_still_accepted() {
 #[test]
 fn no_number_of_sessions_or_claims_exceeds_the_overshoot() {
     for (quota, overshoot) in [(GIB / 2, GIB), (100 * GIB, 25 * GIB)] {
-        let (mut world, _) = limited_at_version_7(quota);
+        let (mut world, _) = limited(quota);
+        world.upgrade();
         for number in 2..40 {
             let mut greedy = world.open(number);
             let claims = [allowance(0, u64::MAX), reserve(u64::MAX, u64::MAX), whatever_is_left(u64::MAX)];
@@ -119,4 +120,22 @@ fn many_sleeping_mounts_leave_an_allowance_and_the_whole_quota() {
     assert!(reserved(world.call(&mut last, allowance(0, ALLOWANCE))).0 > 1 << 20);
     world.call(&mut last, reserve(0, 3 * GIB)).expect("recalls");
     assert_eq!(reserved(world.call(&mut last, whatever_is_left(3 * GIB))), (3 * GIB, false));
+}
+
+#[test]
+fn a_session_without_its_equal_part_has_the_larger_allowances_recalled_once() {
+    let (mut world, mut first) = limited(1200);
+    world.upgrade();
+    assert_eq!(reserved(world.call(&mut first, allowance(0, GIB))).0, 600);
+    let [mut second, mut third] = [2, 3].map(|number| world.open(number));
+    assert!(!is_recalled(&world.send(&mut second, allowance(0, GIB)), &first), "300 is the equal part");
+    let effects = world.send(&mut third, allowance(0, GIB));
+    let sent = Vec::from_iter(notifications(&effects, &first).into_iter().map(|(_, what)| what));
+    assert_eq!(sent, [Notification::GiveBack(Resource::Bytes), Notification::Limited(Resource::Bytes)]);
+    assert!(!is_recalled(&effects, &second));
+    assert!(notifications(&world.send(&mut third, allowance(150, GIB)), &first).is_empty());
+
+    assert_eq!(reserved(world.call(&mut first, allowance(0, GIB))).0, 300);
+    assert_eq!(reserved(world.call(&mut third, allowance(150, GIB))).0, 150);
+    world.assert_replayable();
 }

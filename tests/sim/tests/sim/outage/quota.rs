@@ -153,3 +153,27 @@ fn the_allowance_returns_after_the_mount_has_freed_the_quota() {
         assert!(fs.client().take_room(Resource::Bytes, 500).is_some());
     });
 }
+
+#[test]
+fn idle_mounts_leave_a_later_one_its_equal_part_and_keep_theirs() {
+    const QUOTA: usize = 1 << 20;
+    const MOUNTS: usize = 11;
+    Script::run(MACHINE_VERSION, async |script| {
+        let mut mounts = vec![script.mount(0, |_| ()).await];
+        set_quota(script, &mounts[0], QUOTA as u64).await;
+        for number in 1..MOUNTS {
+            sleep(IDLE).await;
+            mounts.push(script.mount(number as _, |_| ()).await);
+        }
+        let busy = &mounts[MOUNTS - 1];
+        let log = File::create(busy, ROOT, "log").await;
+        sleep(Duration::from_secs(8)).await;
+        let part = QUOTA / (MOUNTS + 1);
+        for (number, idle) in mounts.iter().enumerate() {
+            assert!(idle.fs.client().take_room(Resource::Bytes, part / 2).is_some(), "mount {number}");
+        }
+        busy.disconnect(OUTAGE);
+        let (data, now) = (vec![7; part * 2 / 3], &WaitLimit::within(Duration::from_millis(1)));
+        assert_eq!(busy.fs.write(log.handle, 3, &data, now).await.expect("completes locally") as usize, data.len());
+    });
+}
