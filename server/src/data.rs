@@ -230,6 +230,11 @@ pub(crate) fn bucket(path: &Path, server: ServerId) -> Result<Option<Arc<Bucket>
     Ok(Some(Arc::new(connect(&location, server, |bucket| s3::block_on(bucket.verify()))?)))
 }
 
+/// Whether the server keeps its content in S3. Opening the data directory reports an unreadable one.
+pub(crate) fn has_bucket(path: &Path) -> bool {
+    ServerFile::read(path).is_ok_and(|file| file.objects.is_some())
+}
+
 fn connect(
     location: &Location,
     server: ServerId,

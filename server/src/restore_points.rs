@@ -28,12 +28,33 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Pruning stops after this many failed deletions, because each takes a second and delays the next point.
 const MAX_FAILED_DELETIONS: usize = 4;
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(3600);
+const DEFAULT_COUNT: usize = 24;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Schedule {
     pub interval: Duration,
     /// How many points to keep. With 0, all points are deleted and none is written.
     pub count: usize,
+    /// Nobody has chosen `count`, so it must first grow to the number of points that an earlier setting has left.
+    adopts_stored: bool,
+}
+
+impl Schedule {
+    pub fn new(interval: Option<Duration>, count: Option<usize>) -> Schedule {
+        Schedule {
+            interval: interval.unwrap_or(DEFAULT_INTERVAL),
+            count: count.unwrap_or(DEFAULT_COUNT),
+            adopts_stored: count.is_none(),
+        }
+    }
+
+    fn count_to_keep(&mut self, stored: usize) -> usize {
+        if std::mem::take(&mut self.adopts_stored) {
+            self.count = self.count.max(stored);
+        }
+        self.count
+    }
 }
 
 pub(crate) struct Scheduler {
@@ -148,7 +169,7 @@ impl Scheduler {
 
     /// Deletes expired and unfinished points. Returns the newest one.
     fn prune(&mut self, packs: &Packs) -> Result<Option<PointId>> {
-        let Pruned { remaining, failures } = delete_expired(&self.bucket, self.schedule.count)?;
+        let Pruned { remaining, failures } = delete_expired(&self.bucket, &mut self.schedule)?;
         if let Some(failure) = failures.first().filter(|_| !self.has_undeleted) {
             tracing::error!(
                 "cannot delete {failure}; new restore points continue, but the bucket keeps all content until you \
@@ -168,8 +189,9 @@ struct Pruned {
 }
 
 /// Deletes the expired and unfinished points. If a manifest cannot be deleted, its whole point is kept.
-fn delete_expired(bucket: &Bucket, count: usize) -> Result<Pruned> {
+fn delete_expired(bucket: &Bucket, schedule: &mut Schedule) -> Result<Pruned> {
     let Listing { points, parts } = Listing::read(bucket)?;
+    let count = schedule.count_to_keep(points.len());
     let (expired, mut remaining) = split_expired(points, count);
     if expired.len() > 1 {
         tracing::warn!("deleting {} restore points, to keep {count}", expired.len());
@@ -211,12 +233,25 @@ mod tests {
     }
 
     #[test]
+    fn the_default_count_keeps_as_many_points_as_an_earlier_setting_has_left() {
+        let mock = crate::s3::mock::MockS3::start();
+        let oldest_of = |newest: u64, schedule: &mut Schedule| {
+            let manifest = |number| (format!("points/{number:010}-5.manifest"), Vec::new());
+            mock.state().objects = (1..=newest).map(manifest).collect();
+            delete_expired(&mock.bucket(), schedule).unwrap().remaining[0].number
+        };
+        let [mut new, mut inherited] = [Schedule::new(None, None); 2];
+        assert_eq!([1, 25].map(|newest| oldest_of(newest, &mut new)), [1, 2]);
+        assert_eq!([40, 41].map(|newest| oldest_of(newest, &mut inherited)), [1, 2]);
+    }
+
+    #[test]
     fn an_undeletable_point_stays_complete_and_the_others_expire() {
         let mock = crate::s3::mock::MockS3::start();
         let objects = |number: u64| ["0", "manifest"].map(|suffix| format!("points/{number:010}-5.{suffix}"));
         mock.state().objects = (1..=3).flat_map(objects).map(|key| (key, Vec::new())).collect();
         mock.state().failing = Some(("DELETE /b/points/0000000001-5.manifest", 403, "AccessDenied"));
-        let Pruned { remaining, failures } = delete_expired(&mock.bucket(), 1).unwrap();
+        let Pruned { remaining, failures } = delete_expired(&mock.bucket(), &mut Schedule::new(None, Some(1))).unwrap();
         assert!(remaining.iter().map(|point| point.number).eq([1, 3]) && failures.len() == 1);
         assert!(mock.state().objects.keys().cloned().eq([1, 3].into_iter().flat_map(objects)));
     }

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 #[derive(clap::Args)]
 pub(super) struct ScheduleArgs {
-    /// Write an encrypted restore point to this server's bucket at this interval, such as 1h or 1d.
+    /// Write an encrypted restore point to this server's bucket at this interval, such as 30m or 1d. The default is
+    /// 1h.
     #[arg(long, value_name = "DURATION", env = "KFS_RESTORE_POINT_INTERVAL", value_parser = interval)]
-    #[arg(requires = "restore_point_count")]
     restore_point_interval: Option<Duration>,
-    /// Keep this many restore points and delete older ones; 0 deletes all.
-    #[arg(long, value_name = "N", env = "KFS_RESTORE_POINT_COUNT", requires = "restore_point_interval")]
+    /// Keep this many restore points and delete older ones; 0 deletes all. The default is 24, or as many as exist.
+    #[arg(long, value_name = "N", env = "KFS_RESTORE_POINT_COUNT")]
     #[arg(value_parser = clap::value_parser!(u16).range(..=1000))]
     restore_point_count: Option<u16>,
     /// Do not ask on a terminal before a lower count deletes restore points.
@@ -23,13 +23,15 @@ pub(super) struct ScheduleArgs {
 
 impl ScheduleArgs {
     pub fn scheduler(&self, setting: &Setting) -> Result<Option<Scheduler>> {
-        let Some((interval, count)) = self.restore_point_interval.zip(self.restore_point_count) else {
+        let (interval, count) = (self.restore_point_interval, self.restore_point_count.map(usize::from));
+        if interval.is_none() && count.is_none() && !crate::data::has_bucket(&setting.data) {
             return Ok(None);
-        };
-        let schedule = Schedule { interval, count: count.into() };
+        }
+        let schedule = Schedule::new(interval, count);
         let scheduler = Scheduler::open(schedule, &setting.data, setting.key_file.as_deref())?;
         // A service must not wait for the bucket. It logs the number instead.
-        if consent::can_ask()
+        if count.is_some()
+            && consent::can_ask()
             && let Some(stored) = scheduler.stored_points().filter(|stored| *stored > schedule.count)
         {
             let effect = format!("this deletes up to {} of the {stored} restore points", stored - schedule.count);

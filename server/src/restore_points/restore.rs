@@ -43,8 +43,8 @@ impl Catalog {
         }
         ensure!(
             !points.is_empty(),
-            "it has no restore points; give the URL of `init --objects`, without a server id. Servers write restore \
-             points only with --restore-point-interval"
+            "it has no restore points; give the URL of `init --objects`, without a server id. Servers write none \
+             with --restore-point-count 0"
         );
         points.sort_by_key(|(unix_s, _)| Reverse(*unix_s));
         Ok(Catalog { points: points.into_iter().map(|(_, point)| point).collect(), recovery })

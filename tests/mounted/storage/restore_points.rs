@@ -74,6 +74,25 @@ fn every_kept_point_restores_from_the_bucket_and_the_recovery_key() {
     restore(&new, "--check").finish().unwrap();
 }
 
+#[test]
+#[ignore = "needs MinIO"]
+fn a_server_without_options_can_be_restored_from_its_bucket() {
+    let (minio, secrets) = (Minio::start().unwrap(), Scratch::new("secrets"));
+    let mut old = Cluster::start_on(&executable(), Broker::own, Some(minio.endpoint())).unwrap();
+    wait_for_points(&mut old, 1);
+    old.user_add("ann").unwrap();
+    old.kfs("ann", &["put", "-", "/note"]).input("text").finish().unwrap();
+    request_point(&mut old, 2);
+    old.kill_server();
+    sh(old.dir(), r#"cp -p ./*.password recovery.key "$1""#, &[secrets.path()]).unwrap();
+    drop(old);
+
+    let mut new = empty_site(&minio, &secrets);
+    restore(&new, "--data data").finish().unwrap();
+    new.start_server().unwrap();
+    assert_eq!(new.kfs("ann", &["get", "/note", "-"]).finish().unwrap().text(), "text");
+}
+
 fn schedule(interval: &'static str, count: &'static str) -> Vec<&'static str> {
     vec!["--restore-point-interval", interval, "--restore-point-count", count]
 }
