@@ -107,6 +107,10 @@ impl Space {
         reserve_bytes(self.total_bytes) / 4
     }
 
+    pub(crate) fn reserve_bytes(self) -> u64 {
+        reserve_bytes(self.total_bytes)
+    }
+
     pub(crate) fn usable_bytes(self) -> u64 {
         self.free_bytes.saturating_sub(reserve_bytes(self.total_bytes))
     }

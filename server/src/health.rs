@@ -51,7 +51,11 @@ pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
             "sees another cluster or command that uses these topics with another key",
             "stop the server that has the key from before `kfs-server rekey`",
         ),
-        Problem::Full => ("has no space for new data", "free space or inodes on its disk or bucket, or enlarge it"),
+        Problem::Full => (
+            "has no space for new data",
+            "free space or inodes on its disk or bucket, or enlarge it. To purge history, find the largest with \
+             `kfs-server user list`, and lower `kfs-server user history NAME --limit`",
+        ),
         Problem::LowDisk => ("is low on disk space", "free space on its disk, or enlarge it"),
         Problem::Lagging => ("is over 30 s behind the log", "check its load and its connection to Kafka"),
         Problem::RestorePoints => {

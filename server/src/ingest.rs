@@ -220,7 +220,7 @@ pub(crate) async fn run(
 async fn wait_for_space(packs: &Packs) {
     if packs.defers_uploads() {
         packs.look_at_disk();
-        tracing::warn!("the disk or bucket is full, so uploads stay in Kafka; delete files or enlarge it");
+        tracing::warn!("the disk or bucket is full, so uploads stay in Kafka; purge history or enlarge it");
         while packs.defers_uploads() {
             tokio::time::sleep(SPACE_POLL).await;
         }

@@ -33,6 +33,7 @@ pub use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
 pub(super) use users::{LoginFailures, begin_epoch, confirm_delivery, deliveries, user_ended};
 pub use users::{UsersRow, home_keys};
 
+use super::history::ThinningScope;
 use super::notice::{Caller, ReportRequest, ShareRequest, StatusRequest};
 use super::rows::PolicyChange;
 use proto::chunk::ChunkName;
@@ -74,8 +75,13 @@ pub enum AccountRecord {
     Revoked { decision: Position },
     /// The user's partition, from machine version 3: an administrator reads or changes the history policy.
     HistoryPolicy { replies_partition: u32, user: UserName, home: NamespaceId, change: PolicyChange },
-    /// The user's partition, from machine version 3: thins the largest history because the disk is low.
-    ShrinkHistory { home: NamespaceId, target_bytes: u64 },
+    /// The user's partition, from machine version 3: thins a user's history because the disk is low.
+    ShrinkHistory {
+        home: NamespaceId,
+        target_bytes: u64,
+        #[serde(default, skip_serializing_if = "ThinningScope::is_all")]
+        scope: ThinningScope,
+    },
     /// The namespace's partition, from machine version 3: the content disk is full, so silent mounts lose unlinked files.
     FreeDormantFiles { namespace: NamespaceId },
     /// The user's partition, from machine version 3: frees some data of a user who no longer exists, or of a deleted share.

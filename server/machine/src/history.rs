@@ -51,6 +51,7 @@ pub(super) use policy::{
     owner_policy, policy_settings, protected_from, protected_from_thinning, retention_ms, store_policy,
     user_history_bytes,
 };
+pub use pressure::ThinningScope;
 pub(super) use pressure::{Sweep, Thinning, history_pressure, measure_pressure, thinning};
 pub(super) use snapshots::{
     MAX_HOLDS, create_snapshot, delete_snapshot, has_too_much_pinned, pin_mark, pinned_prefix, snapshots, sweep_pinned,

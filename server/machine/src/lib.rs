@@ -59,6 +59,7 @@ pub use device_actions::actions_of_device;
 pub use features::Feature;
 pub use features::MACHINE_VERSION;
 pub use files::quotes_over;
+pub use history::ThinningScope;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
 pub use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
@@ -270,9 +271,9 @@ impl Machine {
         self.clients.locks.namespaces_with_dormant_files()
     }
 
-    /// The size and home of this partition's largest history that can shrink.
-    pub fn largest_history(&self, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
-        retention::largest_history(&self.cluster, kv)
+    /// The size and home of this partition's largest history that can shrink within `scope`.
+    pub fn largest_history(&self, kv: &mut dyn Kv, scope: ThinningScope) -> Option<(u64, NamespaceId)> {
+        retention::largest_history(&self.cluster, kv, scope)
     }
 
     /// The problems that each registered server last reported; partition 0 only.

@@ -15,6 +15,8 @@ pub const TAIL_BYTES: usize = 4 << 20;
 pub struct Limits {
     /// History is kept this long, in milliseconds of log time.
     pub history_ms: u64,
+    /// History that is younger than this, by the brokers' clock, does not give way to other users' uploads.
+    pub recent_history_ms: u64,
     /// How long after a session's end its uploads may still be referenced, in milliseconds of log time. Its locks and
     /// unlinked files are kept for a successor just as long.
     pub quote_ms: u64,
@@ -45,6 +47,7 @@ pub struct Limits {
 /// The production limits.
 const LIMITS: Limits = Limits {
     history_ms: 30 * 24 * 3_600_000,
+    recent_history_ms: 7 * 24 * 3_600_000,
     quote_ms: 24 * 3_600_000,
     bytes_total: 1 << 50,
     grace: Duration::from_secs(600),

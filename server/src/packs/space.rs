@@ -19,11 +19,13 @@ impl Packs {
         self.set_space_level(level.unwrap_or_else(|| self.shared.disk.databases.room(&self.shared.dir)));
     }
 
-    /// Marks the disk as full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
+    /// Marks the disk as low or full if it is. Runs for every chunk, so that uploads cannot outrun the check. Only
     /// [`Packs::look_at_disk`] clears the state.
     pub(crate) fn notice_full_disk(&self) {
-        if self.spare_space().is_some_and(|space| space.level() == DiskSpace::Full) {
-            self.set_space_level(DiskSpace::Full);
+        match self.space().map(|space| space.level_given(self.outlook())) {
+            Some(DiskSpace::Full) => self.set_space_level(DiskSpace::Full),
+            Some(DiskSpace::Short) if self.disk_room().is_enough() => self.set_space_level(DiskSpace::Short),
+            _ => {}
         }
     }
 
@@ -52,12 +54,12 @@ impl Packs {
         match (before, room) {
             (DiskSpace::Enough, DiskSpace::Short) => {
                 tracing::warn!(
-                    "the disk of {dir} is nearly full: expiring history early unless another server has space; enlarge \
-                     the disk"
+                    "the disk of {dir} is nearly full: expiring old history early unless another server has space; \
+                     enlarge the disk"
                 );
             }
             (DiskSpace::Enough | DiskSpace::Short, DiskSpace::Full) => tracing::error!(
-                "the disk of {dir} is full: writes fail with \"No space left on device\" until users delete files or \
+                "the disk of {dir} is full: writes fail with \"No space left on device\" until history is purged or \
                  the disk is enlarged"
             ),
             (DiskSpace::Full, DiskSpace::Enough | DiskSpace::Short) => {
@@ -76,6 +78,11 @@ impl Packs {
     pub(crate) fn usable_bytes(&self) -> Option<u64> {
         let usable = self.shared.disk.databases.usable_bytes(&self.shared.dir).filter(|_| self.is_local())?;
         Some(self.spare_space().map_or(usable, Space::usable_bytes))
+    }
+
+    /// The free space below which the disk is full. `None` if that is unknown.
+    pub(crate) fn reserve_bytes(&self) -> Option<u64> {
+        self.space().map(Space::reserve_bytes)
     }
 
     /// Fills in `spare_disk_bytes` if the reply's payload is a `RelocationCost`.

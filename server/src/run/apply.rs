@@ -8,6 +8,7 @@
 //!   partition. It is ready once those records are applied and the active server is known ([`Failover`]).
 
 mod accounts;
+mod churn;
 mod drain;
 mod durability;
 mod failover;
@@ -674,7 +675,9 @@ impl Apply {
             next = next.min(due);
         }
         if is_active && self.state.ready && !disk.is_enough() && self.state.fitness.may_thin() {
-            next = next.min(self.state.low_disk.shrink(&mut self.partitions, &self.own, disk, now));
+            next = next.min(self.state.low_disk.shrink(&mut self.partitions, &self.own, &self.packs, now));
+        } else {
+            self.state.low_disk.rest();
         }
         self.state.expiry_log.write_if_due(now);
         // Deliver the decisions that were pending when this server became active.

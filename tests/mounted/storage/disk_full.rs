@@ -139,7 +139,7 @@ fn fill(dir: &Path, mut last: u64) -> u64 {
 
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
-fn on_a_full_server_users_free_space_by_removing_files() {
+fn on_a_full_server_users_free_space_by_removing_and_purging_files() {
     // The server reserves an eighth of the disk. Slightly more than that is free.
     let (mut cluster, _) = server_on_small_disk("1g", 850 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
@@ -153,10 +153,66 @@ fn on_a_full_server_users_free_space_by_removing_files() {
     fill(&other.join("much"), written);
 
     fs::remove_dir_all(other.join("much")).unwrap();
+    cluster.kfs("hoarder", &["history", "purge", "--yes"]).finish().unwrap();
     run::wait_for("room for something new", Duration::from_secs(240), || fs::write(mount.join("new"), content(8)).ok())
         .unwrap();
     assert!(cluster.server().ended().is_none(), "it has served all the while");
     assert!(fs::read(other.join("new")).unwrap() == content(8));
+}
+
+/// Stores `mib` MiB that are new for each `seed`. Returns whether they fit.
+fn upload(cluster: &Cluster, user: &str, path: &str, mib: usize, seed: u64) -> bool {
+    let local = cluster.dir().join("upload");
+    fs::write(&local, Random::new(seed).bytes(mib << 20)).unwrap();
+    let finished = cluster.kfs(user, &["put"]).arg(&local).arg(path).run().unwrap();
+    assert!(finished.code() == 0 || finished.stderr.contains("no space"), "{finished:?}");
+    finished.code() == 0
+}
+
+/// A server whose disk is low below 32 MiB and full below 16, and on which ann has just deleted files of `mib` MiB.
+fn server_with_anns_deletions(taken: u64, mib: [usize; 2]) -> Cluster {
+    let (cluster, _) = server_on_small_disk("128m", taken);
+    cluster.user_add_unprotected("ann").unwrap();
+    for (path, mib) in ["/draft", "/thesis"].into_iter().zip(mib) {
+        assert!(upload(&cluster, "ann", path, mib, mib as u64));
+        cluster.kfs("ann", &["rm", path]).finish().unwrap();
+    }
+    cluster
+}
+
+fn assert_ann_can_read_her_deletions(cluster: &Cluster, mib: [usize; 2]) {
+    let read = r#"kfs cat --at "$(kfs versions "$1" | grep -o -m1 '^@[0-9]*')" "$1" | wc -c"#;
+    for (path, mib) in ["/draft", "/thesis"].into_iter().zip(mib) {
+        let shell = cluster.shell(read).arg(path).env("KFS_USER", "ann");
+        let size = shell.env("KFS_PASSWORD_FILE", cluster.password_file("ann")).finish().unwrap().text();
+        assert_eq!(size.trim(), (mib << 20).to_string());
+    }
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn uploads_fail_before_anothers_recent_history_goes_and_the_log_names_the_purge() {
+    let mut cluster = server_with_anns_deletions(40 << 20, [1, 24]);
+    assert!((100..140).any(|seed| !upload(&cluster, "hoarder", &format!("/{seed}"), 4, seed)));
+    let advice = || cluster.server().output().contains("`kfs-server user history ann --limit 0`").then_some(());
+    run::wait_for("the advice", READY_BOUND, advice).unwrap();
+    assert_ann_can_read_her_deletions(&cluster, [1, 24]);
+
+    cluster.server_command(&["user", "history", "ann", "--limit", "0", "--yes"]).finish().unwrap();
+    let fits = || upload(&cluster, "hoarder", "/last", 1, 0).then_some(());
+    run::wait_for("room after the purge", Duration::from_secs(240), fits).unwrap();
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn a_user_who_churns_thins_only_their_own_history() {
+    let cluster = server_with_anns_deletions(30 << 20, [1, 20]);
+    // Together, these versions exceed the disk.
+    for seed in 100..120 {
+        let fits = || upload(&cluster, "hoarder", "/database", 4, seed).then_some(());
+        run::wait_for("room for the next version", Duration::from_secs(240), fits).unwrap();
+    }
+    assert_ann_can_read_her_deletions(&cluster, [1, 20]);
 }
 
 #[test]

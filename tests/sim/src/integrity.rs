@@ -9,6 +9,7 @@ use std::time::Duration;
 /// Reduced limits, so that garbage collection happens within a run and small files fill packs.
 pub const SHORT_LIMITS: Limits = Limits {
     history_ms: 10_000,
+    recent_history_ms: 2_000,
     quote_ms: 40_000,
     bytes_total: 1 << 50,
     grace: Duration::from_secs(3),

@@ -74,8 +74,8 @@ impl Machine {
                 let (number, frame) = (header.number, frame.hash());
                 txn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
             }
-            AccountRecord::ShrinkHistory { home, target_bytes } => {
-                self.retention.shrink_history(txn, home, target_bytes)
+            AccountRecord::ShrinkHistory { home, target_bytes, scope } => {
+                self.retention.shrink_history(txn, home, target_bytes, scope)
             }
             AccountRecord::FreeDormantFiles { namespace } => {
                 self.clients

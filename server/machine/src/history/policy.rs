@@ -84,17 +84,17 @@ pub fn retention_ms(txn: &mut Transaction) -> u64 {
 /// The position from which marks are protected against expiry, if any are.
 pub fn protected_from(txn: &mut Transaction) -> Option<Position> {
     let now_ms = marks::clock_ms(txn);
-    protected_at(txn, now_ms)
+    protected_at(txn, now_ms, 0)
 }
 
-/// Like [`protected_from`], but a clock that has just leapt ahead ends no protection.
-pub fn protected_from_thinning(txn: &mut Transaction) -> Option<Position> {
+/// Like [`protected_from`], but for at least `min_ms`, and a clock that has just leapt ahead ends no protection.
+pub fn protected_from_thinning(txn: &mut Transaction, min_ms: u64) -> Option<Position> {
     let now_ms = marks::clock_ms(txn).min(before_recent_leap_ms(txn).unwrap_or(i64::MAX));
-    protected_at(txn, now_ms)
+    protected_at(txn, now_ms, min_ms)
 }
 
-fn protected_at(txn: &mut Transaction, now_ms: i64) -> Option<Position> {
-    let protect_ms = i64::try_from(owner_policy(txn).protect_ms).unwrap_or(i64::MAX);
+fn protected_at(txn: &mut Transaction, now_ms: i64, min_ms: u64) -> Option<Position> {
+    let protect_ms = i64::try_from(owner_policy(txn).protect_ms.max(min_ms)).unwrap_or(i64::MAX);
     if protect_ms == 0 {
         return None;
     }

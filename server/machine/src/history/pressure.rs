@@ -13,6 +13,27 @@ pub struct Thinning {
     /// The size to which history must shrink because the disk is low.
     pub target_bytes: Option<u64>,
     pub pressure: HistoryPressure,
+    /// The marks that may expire for `target_bytes`.
+    #[serde(default, skip_serializing_if = "ThinningScope::is_all")]
+    pub scope: ThinningScope,
+}
+
+/// The unprotected marks that a low disk may expire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ThinningScope {
+    /// The only scope before machine version 8.
+    #[default]
+    All,
+    /// Those that recent history does not need.
+    Old,
+    /// All but the newest and the one before the largest loss, because the user's own changes fill the disk.
+    Churn,
+}
+
+impl ThinningScope {
+    pub fn is_all(&self) -> bool {
+        *self == ThinningScope::All
+    }
 }
 
 /// The rows of a deleted mark that are still to be examined.

@@ -6,8 +6,11 @@
 use super::{Retention, first_with_history};
 use crate::cluster::Cluster;
 use crate::features::Feature;
-use crate::history::{self, HOUR_MS, HistoryIndexRow, State, Sweep, Thinning, end_of, mark_key, past_prefix};
+use crate::history::{
+    self, HOUR_MS, HistoryIndexRow, State, Sweep, Thinning, ThinningScope, end_of, mark_key, past_prefix,
+};
 use crate::kv::Kv;
+use crate::limits::limits;
 use crate::notice::Notice;
 use crate::rows::{HistoryLimit, Key, Transaction, decode, prefix_end, table};
 use crate::tree;
@@ -32,6 +35,24 @@ enum Rank {
     Last,
 }
 
+/// The marks that may expire.
+#[derive(Clone, Copy)]
+struct Reach {
+    highest: Rank,
+    /// History of this age stays, even if it is not protected.
+    spared_ms: u64,
+}
+
+impl Reach {
+    fn of(scope: ThinningScope) -> Reach {
+        match scope {
+            ThinningScope::All => Reach { highest: Rank::Last, spared_ms: 0 },
+            ThinningScope::Old => Reach { highest: Rank::Last, spared_ms: limits().recent_history_ms },
+            ThinningScope::Churn => Reach { highest: Rank::Day, spared_ms: 0 },
+        }
+    }
+}
+
 /// The next mark to expire, with its neighbours.
 struct Victim {
     previous: Option<Mark>,
@@ -45,9 +66,15 @@ type Cursors = BTreeMap<(NamespaceId, Rank), Option<MarkId>>;
 
 impl Retention {
     /// Starts to shrink a user's history because the disk is low.
-    pub fn shrink_history(&mut self, txn: &mut Transaction, home: NamespaceId, target_bytes: u64) {
+    pub fn shrink_history(
+        &mut self,
+        txn: &mut Transaction,
+        home: NamespaceId,
+        target_bytes: u64,
+        scope: ThinningScope,
+    ) {
         txn.ctx.namespace = home;
-        let state = Thinning { target_bytes: Some(target_bytes), ..history::thinning(txn) };
+        let state = Thinning { target_bytes: Some(target_bytes), scope, ..history::thinning(txn) };
         txn.rows.put(&State::Thinning.key(home), &state);
         self.clean_up(txn);
     }
@@ -72,9 +99,12 @@ pub(super) fn thin(txn: &mut Transaction, mut budget: usize) -> bool {
         if free_expired(txn, &namespaces, &mut budget) {
             continue;
         }
-        let highest = if reason == ExpiryReason::Limit && has_default_limit { Rank::Day } else { Rank::Last };
-        let Some(victim) = choose_victim(txn, &namespaces, highest, &mut cursors) else {
-            (state.target_bytes, state.pressure) = (None, history::measure_pressure(txn, limit));
+        let reach = match reason {
+            ExpiryReason::Limit if has_default_limit => Reach { highest: Rank::Day, spared_ms: 0 },
+            _ => Reach::of(state.scope),
+        };
+        let Some(victim) = choose_victim(txn, &namespaces, reach, &mut cursors) else {
+            state = Thinning { pressure: history::measure_pressure(txn, limit), ..Thinning::default() };
             break;
         };
         state.sweep = expire_early(txn, &victim, reason);
@@ -91,8 +121,8 @@ pub(super) fn thin(txn: &mut Transaction, mut budget: usize) -> bool {
     budget == 0
 }
 
-/// The size and home of this partition's largest history that can shrink.
-pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
+/// The size and home of this partition's largest history that can shrink within `scope`.
+pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv, scope: ThinningScope) -> Option<(u64, NamespaceId)> {
     cluster.applied().filter(|_| Feature::HistoryPolicy.is_in(cluster.version()))?;
     let mut txn = cluster.read_transaction(kv);
     let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
@@ -107,7 +137,7 @@ pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv) -> Option<(u64, Names
     sizes.into_iter().rfind(|(_, home)| {
         txn.ctx.namespace = *home;
         let namespaces = namespaces_to_thin(&mut txn, 0, ExpiryReason::LowDisk);
-        choose_victim(&mut txn, &namespaces, Rank::Last, &mut Cursors::new()).is_some()
+        choose_victim(&mut txn, &namespaces, Reach::of(scope), &mut Cursors::new()).is_some()
     })
 }
 
@@ -151,7 +181,7 @@ fn free_expired(txn: &mut Transaction, namespaces: &[NamespaceId], budget: &mut 
 fn choose_victim(
     txn: &mut Transaction,
     namespaces: &[NamespaceId],
-    highest: Rank,
+    Reach { highest, spared_ms }: Reach,
     cursors: &mut Cursors,
 ) -> Option<Victim> {
     for rank in [Rank::Minute, Rank::Hour, Rank::Day, Rank::Last].into_iter().filter(|rank| *rank <= highest) {
@@ -159,7 +189,7 @@ fn choose_victim(
             let cursor = cursors.entry((namespace, rank)).or_insert(Some(MarkId::LEGACY));
             let Some(from) = cursor.take() else { continue };
             txn.ctx.namespace = namespace;
-            if let Some(victim) = oldest_of_rank(txn, rank, from) {
+            if let Some(victim) = oldest_of_rank(txn, rank, from, spared_ms) {
                 *cursor = Some(victim.previous.map_or(MarkId::LEGACY, |mark| mark.id));
                 return Some(victim);
             }
@@ -169,8 +199,8 @@ fn choose_victim(
 }
 
 /// The oldest unprotected mark of at most this rank after the kept mark `kept`, or from the start.
-fn oldest_of_rank(txn: &mut Transaction, rank: Rank, kept: MarkId) -> Option<Victim> {
-    let (losses, protected_from) = (history::losses(txn), history::protected_from_thinning(txn));
+fn oldest_of_rank(txn: &mut Transaction, rank: Rank, kept: MarkId, spared_ms: u64) -> Option<Victim> {
+    let (losses, protected_from) = (history::losses(txn), history::protected_from_thinning(txn, spared_ms));
     let is_unprotected = |mark: &Mark| protected_from.is_none_or(|from| mark.at < from);
     let mut previous = history::mark_by_id(txn, kept);
     let Some(mut mark) = history::split_marks(txn, |mark| mark.id <= kept).1 else {

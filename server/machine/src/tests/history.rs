@@ -10,6 +10,7 @@ use std::time::Duration;
 const MINUTE: u64 = 60_000;
 const LIMITS: Limits = Limits {
     history_ms: 10 * MINUTE,
+    recent_history_ms: 2 * MINUTE,
     quote_ms: 5 * MINUTE,
     bytes_total: 1 << 50,
     grace: Duration::ZERO,

@@ -114,6 +114,7 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
 
 #[kfs_macros::simulated_test]
 async fn a_low_disk_frees_history_in_a_partition_without_sessions() {
+    set_limits(Limits { recent_history_ms: 0, ..limits() });
     let mut fixture = Fixture::new();
     let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;

@@ -5,6 +5,7 @@ use super::*;
 use crate::disk::{Databases, Files, Space};
 use crate::packs::TAIL_BYTES;
 use crate::s3::mock::MockS3;
+use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::chunk::CHUNK_BYTES;
 use proto::durability::{ChunkState, Query, Report};
 use proto::message::{Delete, Refusal, Response};
@@ -127,6 +128,7 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
 
 #[kfs_macros::simulated_test]
 async fn a_full_standby_keeps_history_and_gives_the_active_role_back() {
+    set_limits(Limits { recent_history_ms: 0, ..limits() });
     let (fixture, gauge) = (Fixture::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
     let start = async |data: PathBuf, disk: Disk| {
         let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(data) };

@@ -46,9 +46,10 @@ impl Description {
             AccountRecord::HistoryPolicy { user, change, .. } => {
                 Description::new("history-policy").with("of", user.to_string()).with("change", format!("{change:?}"))
             }
-            AccountRecord::ShrinkHistory { home, target_bytes } => {
-                Description::new("shrink-history").with("home", home.0).with("target_bytes", *target_bytes)
-            }
+            AccountRecord::ShrinkHistory { home, target_bytes, scope } => Description::new("shrink-history")
+                .with("home", home.0)
+                .with("target_bytes", *target_bytes)
+                .with("scope", format!("{scope:?}")),
             AccountRecord::FreeDormantFiles { namespace } => {
                 Description::new("free-dormant-files").with("of", namespace.0)
             }

@@ -1,7 +1,7 @@
 //! The history limit, thinning, protection and holds of machine version 3.
 
 use super::*;
-use crate::{AccountRecord, HistoryLimit, Notice, PolicyChange};
+use crate::{AccountRecord, HistoryLimit, Notice, PolicyChange, ThinningScope};
 use proto::message::{ExpiryReason, HistoryPressure, HistoryStatus};
 
 const MINUTE_MS: i64 = 60_000;
@@ -30,6 +30,10 @@ impl User {
     fn record(&mut self, record: &AccountRecord) {
         let record = self.world.sealed_server_body(record);
         self.world.effects(&record);
+    }
+
+    fn shrink(&mut self, target_bytes: u64, scope: ThinningScope) {
+        self.record(&AccountRecord::ShrinkHistory { home: NAMESPACE, target_bytes, scope });
     }
 
     /// Advances the broker's clock, which dates marks, and lets the server work for one tick.
@@ -139,15 +143,56 @@ fn a_low_disk_takes_from_the_largest_unprotected_history() {
     let other = NamespaceId(32);
     let client = &mut user.world.open_ticket(&Ticket { namespace: other, ..user.world.ticket(1) }, &[]);
     user.world.mkfile(client, Ino::root(other), "small");
-    let largest = |user: &mut User| user.world.machine.largest_history(&mut user.world.kv).map(|(_, home)| home);
+    let largest = |user: &mut User| {
+        user.world.machine.largest_history(&mut user.world.kv, ThinningScope::All).map(|(_, home)| home)
+    };
     assert_eq!(largest(&mut user), Some(NAMESPACE));
 
-    user.record(&AccountRecord::ShrinkHistory { home: NAMESPACE, target_bytes: 500_000 });
+    user.shrink(500_000, ThinningScope::All);
     let is_reported = |notice: &Notice| matches!(notice, Notice::EarlyExpiry { reason: ExpiryReason::LowDisk, .. });
     assert!(user.world.machine.take_notices().iter().any(is_reported));
     assert!((400_000..=500_000).contains(&user.status().owner_bytes));
     user.set_policy(None, Some(DAY_MS as u64));
     assert_eq!(largest(&mut user), Some(other));
+}
+
+#[test]
+fn a_low_disk_spares_every_state_of_the_last_seven_days() {
+    let mut user = User::new();
+    let (ino, mut states) = (user.file("file", FILE_BYTES), Vec::new());
+    user.file("thesis", FILE_BYTES);
+    for _ in 0..20 {
+        states.push((user.mark(When::Now), user.tree(None)));
+        user.churn(ino, 1, DAY_MS / 2 + MINUTE_MS);
+    }
+    states.push((user.mark(When::Now), user.tree(None)));
+    user.change(unlink(ROOT, "thesis"));
+    let can_shrink = |user: &mut User| user.world.machine.largest_history(&mut user.world.kv, ThinningScope::Old);
+    assert!(can_shrink(&mut user).is_some());
+
+    user.shrink(0, ThinningScope::Old);
+    assert_eq!(can_shrink(&mut user), None);
+    // The tree of seven days ago is that after the seventh write.
+    for (writes, (mark, tree)) in states.into_iter().enumerate() {
+        assert_eq!(user.tree(Some(mark)), if writes < 7 { Err(Refusal::Stale) } else { tree }, "{writes}");
+    }
+    audit(&user.world);
+    user.world.assert_replayable();
+}
+
+#[test]
+fn churn_on_a_low_disk_thins_recent_versions_but_not_the_largest_deletion() {
+    let mut user = User::new();
+    let ino = user.file("file", FILE_BYTES);
+    user.file("thesis", 5 * FILE_BYTES);
+    user.reopen();
+    let (before, tree) = (user.mark(When::Now), user.tree(None));
+    user.change(unlink(ROOT, "thesis"));
+    user.churn(ino, 20, MINUTE_MS);
+    user.shrink(0, ThinningScope::Churn);
+    assert!(user.status().owner_bytes < 8 * u64::from(FILE_BYTES));
+    assert_eq!(user.tree(Some(before)), tree);
+    audit(&user.world);
 }
 
 #[test]
@@ -186,7 +231,7 @@ fn no_request_and_no_flood_erases_protected_history() {
         key: wrapped_key(),
     };
     user.change(Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![restored], reserved: false }));
-    user.record(&AccountRecord::ShrinkHistory { home: NAMESPACE, target_bytes: 0 });
+    user.shrink(0, ThinningScope::All);
     assert_eq!((user.tree(Some(mark)), user.status().early_expiry), (tree, None));
 
     // This leap may come from a wrong clock, so it counts only after an hour.
@@ -247,7 +292,7 @@ proptest! {
                 }
                 12 if step > 30 => {
                     let target_bytes = user.status().owner_bytes * 4 / 5;
-                    user.record(&AccountRecord::ShrinkHistory { home: NAMESPACE, target_bytes });
+                    user.shrink(target_bytes, ThinningScope::All);
                     audit(&user.world);
                 }
                 _ => {}
