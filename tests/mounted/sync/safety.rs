@@ -65,10 +65,8 @@ fn a_project_that_is_copied_into_a_share_keeps_its_ignored_files_local() {
     }
     member.sh("mkdir -p b/app; echo private >b/app/env");
     member.output("sync b --once --init /Shared/marker-owner/team");
-    assert_eq!(
-        owner.output("find /team/app /team/letters -type f"),
-        "/team/app/.gitignore\n/team/app/.kfsignore-git\n"
-    );
+    assert_eq!(owner.output("ls /team/app"), ".gitignore\n.kfsignore-git\n");
+    assert_eq!(owner.output("ls /team/letters"), "");
 }
 
 #[test]

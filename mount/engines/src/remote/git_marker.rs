@@ -20,8 +20,11 @@ pub async fn find_above(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Option
     let mut lookups = Vec::new();
     for depth in if is_listed { entrance } else { 0 }..names.len() {
         let tree = if depth < entrance { home } else { tree };
-        let marker = join(&path_of(&names[..depth]), GIT_MARKER.as_ref());
-        lookups.push(async move { tree.find(&marker).await });
+        let dir = path_of(&names[..depth]);
+        // After `git clean`, a repository has only the marker in its `.git`.
+        for marker in [join(&dir, ".git".as_ref()), dir].map(|dir| join(&dir, GIT_MARKER.as_ref())) {
+            lookups.push(async move { tree.find(&marker).await });
+        }
     }
     Ok(try_join_all(lookups).await?.into_iter().flatten().last().map(|marker| marker.ino.namespace()))
 }
@@ -42,11 +45,11 @@ pub(crate) async fn carry(home: &Tree, from: &OsStr, to: &OsStr) -> Result<bool,
     if find_above(home, &tree, &marker).await? == Some(tree.root.namespace()) {
         return Ok(false);
     }
-    tree.create_empty(&marker, tree.parent(&marker).await?, FileKind::File, 0o644).await?;
+    tree.create_empty(&marker, tree.parent(&marker).await?, FileKind::Dir, 0o755).await?;
     Ok(true)
 }
 
-/// Tells the user that [`carry`] has created a file.
+/// Tells the user that [`carry`] has created a marker.
 pub(crate) fn notice(dir: &OsStr) -> String {
     format!("created {GIT_MARKER} in {}, so the members' sync obeys git's ignore rules too", shown(dir))
 }

@@ -1,4 +1,6 @@
 //! Makes `--gitignore` follow a project wherever it goes, by giving it a marker of its own.
+//!
+//! Outside `.git`, a new marker is an empty directory, which git neither lists nor commits.
 
 use super::Scan;
 use crate::local::Disk;
@@ -26,7 +28,6 @@ pub(super) fn create_in_projects(scan: &Scan, scope: &Scope, sources: &Sources, 
         } else {
             // A new directory reaches the server once it has stopped growing, so its `.git` has arrived by then.
             let is_complete = item.base.is_some() && item.now.remote.is_some();
-            // After a later `git init`, git would commit a file, but it overlooks an empty directory.
             is_complete && is_project_without_git_dir(scan, disk, dir) && disk.mkdir(&marker, 0o755).is_ok()
         };
         created.extend(is_created.then_some(marker));
@@ -63,8 +64,8 @@ pub(super) fn create(scan: &mut Scan, disk: &Disk) -> Vec<RelPath> {
                 item.base = None;
             }
         } else if item.is_none_or(|item| item.base.is_some() || item.now.remote.is_none()) {
-            match disk.create(&marker, b"") {
-                Ok(()) => created.push(dir),
+            match disk.mkdir(&marker, 0o755) {
+                Ok(_) => created.push(dir),
                 Err(error) => scan.errors.push((marker, error)),
             }
         }

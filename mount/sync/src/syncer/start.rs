@@ -73,8 +73,13 @@ pub async fn prepare<'a>(
     disk.is_dry_run = args.dry_run;
     disk.assumes_git_marker = args.gitignore && args.dry_run;
     if args.gitignore && !args.dry_run && !dir.join(GIT_MARKER).exists() {
-        File::create_new(dir.join(GIT_MARKER))
-            .with_context(|| format!("cannot create {GIT_MARKER} in {}", shown(dir)))?;
+        // Git lists no empty directory. Earlier releases have created a file, with which a directory would conflict.
+        let synced = remote.find(&join(&pairing.remote, GIT_MARKER.as_ref())).await?;
+        match synced.is_some_and(|marker| marker.kind == FileKind::File) {
+            true => File::create_new(dir.join(GIT_MARKER)).map(drop),
+            false => std::fs::create_dir(dir.join(GIT_MARKER)),
+        }
+        .with_context(|| format!("cannot create {GIT_MARKER} in {}", shown(dir)))?;
         monitor.reporter.notice(format!(
             "created {GIT_MARKER}, so every machine of this folder obeys .gitignore files; warning: kfs 0.1.3 and earlier \
              do not, and upload what git ignores, so upgrade those machines"
