@@ -572,7 +572,7 @@ impl Scanner<'_> {
         };
         let is_local_only = || {
             let is_new = !is_dir && item.base.is_none() && item.now.remote.is_none();
-            is_new && (parent.rules.excludes_original_of(path) || git::is_index_lock(self.disk, path))
+            is_new && (parent.rules.excludes_original_of(path) || git::kind(self.disk, path) == Some(git::Kind::Local))
         };
         // The unknown rules of a paused directory may include a synced path again.
         if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_local_only() {

@@ -40,8 +40,8 @@ const MAX_ROUNDS: usize = 1000;
 const MAX_NOTICES: usize = 20;
 const READ_ONLY: &str = "the share is read-only; ask its owner for write access, or discard the change with --revert";
 const GIT_CONFLICT: &str = "two machines have changed one git repository; in it, run `git reset` and commit what \
-    `git status` shows, merge and delete each ref that `git for-each-ref | grep kfs-conflict` lists, and then delete the \
-    other conflict copies";
+    `git status` shows, merge each ref that `git for-each-ref | grep kfs-conflict` lists, and then delete the conflict \
+    copies; `git update-ref -d REF` deletes a ref";
 
 pub struct Syncer<'a> {
     args: &'a Options,
@@ -241,7 +241,7 @@ impl<'a> Syncer<'a> {
         self.ledger.correct(&corrections)?;
         // A pending rename or an unreadable root can hide deletions from the merge.
         self.merge.take_if(|_| plan.deferred.is_empty() && !self.retries.paths().any(RelPath::is_root));
-        self.protect_repositories(&items, &mut plan.actions).await;
+        self.protect_repositories(&items, &mut plan.actions).await?;
         self.guard_deletions(&scope, &items, &mut plan).await?;
         let state = &mut self.ledger.state;
         state.change_meta(|meta| meta.merge = self.merge)?;
@@ -429,22 +429,11 @@ impl<'a> Syncer<'a> {
         Ok(true)
     }
 
-    async fn protect_repositories(&mut self, items: &Items, actions: &mut Vec<Action>) {
-        let repositories = Repositories { items, disk: &self.disk, remote: &self.remote };
-        let mut changed = repositories.keep_needed(actions);
-        let mut failed = repositories.update_stale(actions).await;
-        for action in actions.iter() {
-            match repositories.add_refs(action, actions).await {
-                Ok(added) => changed.extend(added),
-                Err(error) => failed.push((action.path.parent(), error)),
-            }
-        }
-        // The retry has to see the changes of both sides again.
-        for (repository, error) in failed {
-            actions.retain(|action| !action.path.is_within(&repository));
-            self.retries.fail(&repository, &error, Duration::ZERO);
-        }
-        changed.into_iter().for_each(|path| self.monitor.events.rescan(path));
+    async fn protect_repositories(&mut self, items: &Items, actions: &mut Vec<Action>) -> Result<()> {
+        let repairs = Repositories { items, disk: &self.disk, remote: &self.remote }.protect(actions).await;
+        repairs.failed.iter().for_each(|(repository, error)| self.retries.fail(repository, error, Duration::ZERO));
+        repairs.rescans.into_iter().for_each(|path| self.monitor.events.rescan(path));
+        self.ledger.correct(&repairs.corrections)
     }
 
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {

@@ -4,7 +4,7 @@ use super::transfers::fetch::{Fetched, Fetching, LocalFile};
 use super::transfers::send::Sending;
 use super::transfers::{Order, Subject, extent_ids, has_several_blocks};
 use super::{Executor, Outcome, node};
-use crate::local::git::{self, Index};
+use crate::local::git::{self, Index, Kind};
 use crate::local::{disk, hash_blocks, modes, rules, stat};
 use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::state::Update;
@@ -78,7 +78,18 @@ impl Executor<'_> {
                 return keep(Sides { local: Node { stamp: Stamp::Outdated, ..local }, remote }, content);
             }
         }
-        let is_conflict = compares && !self.remote.is_stale(path, item, self.disk).await?;
+        let mut is_conflict = compares && !self.remote.is_stale(path, item, self.disk).await?;
+        if let Some(local) = compared.filter(|it| is_conflict && it.kind == FileKind::File && it.kind == remote.kind) {
+            let prefers_local = item.frozen.map_or(local.mtime > remote.mtime, |side| side == Side::Local);
+            match git::kind(self.disk, path) {
+                Some(Kind::Rebuilt) if prefers_local => {
+                    return keep(Sides { local: Node { stamp: Stamp::Outdated, ..local }, remote }, content);
+                }
+                Some(Kind::Rebuilt) => is_conflict = false,
+                Some(Kind::Log) => is_conflict = !git::merge_logs(&self.disk.locate(path)?, &staged.0)?,
+                _ => {}
+            }
+        }
         if remote.kind == FileKind::File {
             if is_conflict && path.is_ignore_file() {
                 rules::merge(&self.disk.locate(path)?, &staged.0)?;

@@ -1,20 +1,36 @@
 //! Names conflict copies.
 
+use super::git::{Kind, classify};
 use crate::model::{RelPath, host, is_git_metadata};
 use proto::Name;
 use std::path::Path;
 
 const MARK: &str = " (conflict ";
 /// Git fails on a ref whose name has a space. A valid name also keeps the ref's commits from being pruned.
-pub const GIT_MARK: &str = ".kfs-conflict-";
+const GIT_MARK: &str = ".kfs-conflict-";
 const MAX_EXTENSION_BYTES: usize = 16;
 
 /// The paths to try for a copy of `path` in the folder `root`. `origin` says where that version was made.
 pub fn candidates<'a>(root: &Path, path: &'a RelPath, origin: &str) -> impl Iterator<Item = RelPath> + use<'a> {
-    let is_git = is_git_metadata(path, |path| root.join(path.as_path()).exists());
+    let exists = |path: &RelPath| root.join(path.as_path()).exists();
+    let is_git = is_git_metadata(path, exists) || classify(path, exists).is_some();
     let label = format!("{origin} {}", host::local_time().format("%Y-%m-%d %H%M%S"));
     let labels = std::iter::once(label.clone()).chain((2..1000).map(move |number| format!("{label} {number}")));
-    labels.map(move |label| path.parent().join(&conflict_name(path.name(), &label, is_git)))
+    let dir = directory(root, path);
+    labels.map(move |label| dir.join(&conflict_name(path.name(), &label, is_git)))
+}
+
+/// Where the copies of `path` lie. Directly in `refs`, a ref is neither a branch nor a tag, so git does not push it.
+pub fn directory(root: &Path, path: &RelPath) -> RelPath {
+    match classify(path, |part| root.join(part.as_path()).exists()) {
+        Some((repository, Kind::Ref)) if path.parent() != repository => repository.join(b"refs"),
+        _ => path.parent(),
+    }
+}
+
+/// The conflict copy of a ref that has no file of its own.
+pub fn rescued_ref(repository: &RelPath, name: &[u8], label: &str) -> RelPath {
+    repository.join(b"refs").join(&conflict_name(name, label, true))
 }
 
 pub fn host_name() -> String {

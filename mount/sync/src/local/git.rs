@@ -1,18 +1,26 @@
 //! Reads the traces that git leaves in a work tree.
 
 mod index;
+mod kind;
+pub mod reflog;
 mod repository;
 
 pub use index::{Index, MAX_INDEX_BYTES, SHARED_INDEX};
+pub use kind::{Kind, classify};
 pub use repository::{Repository, inside};
 
 use super::disk::{self, Disk};
 use crate::model::{
     BUILD_EXTENSIONS, DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, IGNORE_FILE, RelPath, has_extension, is_build_name,
 };
+use std::ffi::OsStr;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+const STASH_LOG: &str = "logs/refs/stash";
+pub const MAX_MERGED_BYTES: u64 = 64 << 20;
 const CHECKOUT_TIME: Duration = Duration::from_secs(2);
 const MAX_LINK_BYTES: u64 = 8192;
 
@@ -59,14 +67,36 @@ pub fn is_beside_head(disk: &Disk, path: &RelPath) -> bool {
     disk.join(&path.parent()).join("HEAD").exists()
 }
 
-/// Whether it is the lock that even `git status` takes. On another machine, it would only block git.
-pub fn is_index_lock(disk: &Disk, path: &RelPath) -> bool {
-    path.name() == b"index.lock" && is_beside_head(disk, path)
+pub fn kind(disk: &Disk, path: &RelPath) -> Option<Kind> {
+    classify(path, |part| disk.join(part).exists()).map(|(_, kind)| kind)
+}
+
+/// Adds the entries of the local reflog to the downloaded one. Returns whether both were small enough.
+pub fn merge_logs(local: &Path, downloaded: &Path) -> io::Result<bool> {
+    let read = |file| read_start(file, MAX_MERGED_BYTES + 1);
+    let (own, remote) = (read(local)?, read(downloaded)?);
+    if own.len().max(remote.len()) as u64 > MAX_MERGED_BYTES {
+        return Ok(false);
+    }
+    let merge = if local.ends_with(STASH_LOG) { reflog::merge_stashes } else { reflog::merge };
+    std::fs::write(downloaded, merge(&own, &remote)).map(|()| true)
+}
+
+/// The `.git` of the work tree that an entry of `worktrees` names, if this machine has it.
+pub fn work_tree_link(entry: &Path) -> Option<PathBuf> {
+    let link = read_start(&entry.join("gitdir"), MAX_LINK_BYTES).ok()?;
+    entry.join(OsStr::from_bytes(link.trim_ascii_end())).canonicalize().ok().filter(|dot_git| dot_git.is_file())
 }
 
 /// Whether git is about to replace this index with what it has read earlier.
 pub fn is_rewriting(disk: &Disk, path: &RelPath) -> bool {
     path.may_be_git_index() && disk::is_open_for_writing(&disk.join(path).with_extension("lock"))
+}
+
+fn read_start(file: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    disk::open(file)?.take(max_bytes).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn mtime(path: &Path) -> Option<SystemTime> {

@@ -4,6 +4,7 @@ use super::Syncer;
 use crate::apply::Executor;
 use crate::apply::journal::Journal;
 use crate::apply::transfers::InBackground;
+use crate::local::conflict;
 use crate::model::{Busy, Items, Node, RelPath, Scope, Side, Sides};
 use crate::plan::{Action, Plan, Step};
 use crate::state::Update;
@@ -64,7 +65,7 @@ impl Syncer<'_> {
                     if matches!(action.step, Step::MoveAside | Step::Compare)
                         && items[&action.path].frozen == Some(Side::Local)
                     {
-                        monitor.events.rescan(action.path.parent());
+                        monitor.events.rescan(conflict::directory(&disk.root, &action.path));
                     }
                     if let Update::Move { from, to } = &update {
                         renamed.push((from.clone(), to.clone()));

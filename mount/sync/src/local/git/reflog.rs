@@ -1,0 +1,41 @@
+//! Merges two versions of a reflog. Each line has a ref's old id, its new id, and who moved it when and why.
+
+use std::collections::BTreeSet;
+
+/// The lines of `first`, and then those that only `second` has.
+pub fn merge(first: &[u8], second: &[u8]) -> Vec<u8> {
+    union(first, second).concat()
+}
+
+/// Git resolves `stash@{1}` by the old ids, and expects the ref's value on top. The remote ref keeps its value.
+pub fn merge_stashes(local: &[u8], remote: &[u8]) -> Vec<u8> {
+    let top = lines(remote).next_back().map(without_old_id);
+    let mut entries = Vec::from_iter(union(local, remote).into_iter().map(without_old_id));
+    entries.sort_by_key(|entry| Some(*entry) == top);
+    let null_id = vec![b'0'; field(remote, 0).len()];
+    let old_ids = std::iter::once(&null_id[..]).chain(entries.iter().map(|entry| field(entry, 1)));
+    old_ids.zip(&entries).flat_map(|(old_id, entry)| [old_id, *entry].concat()).collect()
+}
+
+/// Whether the ref has had this value, and has been moved from there.
+pub fn has_left(log: &[u8], id: &[u8]) -> bool {
+    lines(log).rfind(|line| field(line, 0) == id || field(line, 1) == id).is_some_and(|line| field(line, 1) != id)
+}
+
+fn union<'a>(first: &'a [u8], second: &'a [u8]) -> Vec<&'a [u8]> {
+    // Dropping a stash changes the old id of the next one.
+    let known = BTreeSet::from_iter(lines(first).map(without_old_id));
+    lines(first).chain(lines(second).filter(|line| !known.contains(without_old_id(line)))).collect()
+}
+
+fn lines(log: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    log.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"))
+}
+
+fn without_old_id(line: &[u8]) -> &[u8] {
+    &line[field(line, 0).len()..]
+}
+
+fn field(line: &[u8], number: usize) -> &[u8] {
+    line.split(|byte| *byte == b' ').nth(number).unwrap_or_default()
+}
