@@ -31,6 +31,7 @@ pub struct Device {
     pub new_choice: Option<Choice>,
     /// The key that the configuration names at the next start.
     pub key_file: Option<PathBuf>,
+    pub gitignore: bool,
     kernel: Rc<Kernel>,
     process: Option<Process>,
 }
@@ -61,6 +62,7 @@ impl Device {
             link,
             new_choice,
             key_file: None,
+            gitignore: false,
             kernel,
             process: None,
         }
@@ -86,7 +88,7 @@ impl Device {
             init,
             once,
             dry_run: false,
-            gitignore: false,
+            gitignore: self.gitignore,
             requests: Vec::new(),
             own_files: Box::new(move || OwnFiles(key_file.iter().map(|file| (file.clone(), Kind::Secret)).collect())),
             config_files: Vec::new(),

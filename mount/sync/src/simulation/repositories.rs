@@ -1,14 +1,18 @@
 //! Real git on two machines: looking at a repository changes nothing, and concurrent work loses no commit.
 
+mod random;
+
 use super::device::Device;
 use super::laptop::Laptop;
 use super::number;
-use super::script::User;
+use super::script::{Choice, User};
+use super::trace::sleep_ms;
 use super::users::replace;
 use crate::model::hash;
 
 const START: &str = "git init -q --template= -b main app; cd app; echo 0 | tee {1..12}; git add .; git commit -qm base";
-const TOOLS: &str = r#"cd app; commit() { echo "$1" >"$1"; git add "$1"; git commit -qm "$1"; }"#;
+const TOOLS: &str = r#"cd app; commit() { echo "$1" >"$1"; git add "$1"; git commit -qm "$1"; }
+    advance() { git update-ref refs/heads/$1 $(git commit-tree -p $1 -m "$n$PWD" $1^{tree}); }"#;
 const STATE: &str = "cd app; git for-each-ref; git log --all --format=%H; git stash list; git symbolic-ref HEAD
     git ls-files -s; git status --porcelain; grep -r --exclude-dir=.git . | sort; git fsck --no-dangling 2>&1";
 const LOOK: &str = "cd app; git status >/dev/null; git log >/dev/null";
@@ -119,13 +123,16 @@ fn concurrent_work_leaves_every_commit_reachable() {
         ["commit one", "commit two; git gc -q"],
         ["commit one; git gc -q", "git checkout -qb new; commit two; git tag -am tag tag; git gc -q"],
         ["git checkout -q --detach; commit one", "git checkout -q --detach; commit two"],
-        ["echo one >1; git stash -q", "echo two >1; git stash -q"],
+        ["git tag -am one tag", "git tag -am two tag"],
+        ["advance old; git gc -q", "advance old; git gc -q"],
+        ["git branch nested; advance nested", "git branch nested/name; advance nested/name"],
         [PRUNE, "git checkout -qb new old; commit two"],
         ["git checkout -qb new old; commit two", PRUNE],
     ] {
         println!("{works:?}");
         Laptop::test(async |laptop| {
             let mut other = clone_repository(laptop).await;
+            laptop.sh("git init -q --bare --template= ../sink");
             let mut commits = Vec::new();
             for work in works {
                 commits.push(laptop.sh(&format!("{TOOLS}; {work}; git rev-list --all")));
@@ -136,6 +143,9 @@ fn concurrent_work_leaves_every_commit_reachable() {
                 assert_eq!(status.named(), [], "{status}");
                 if round > 0 {
                     assert!(status.conflict_advice().is_some_and(|it| it.contains("git for-each-ref")), "{status}");
+                    let pushed = laptop
+                        .sh("cd app; git tag -f sent; for refs in --all --tags; do git push -n --porcelain ../../sink $refs; done; git tag -d sent");
+                    assert!(pushed.contains("refs/heads/main") && !pushed.contains("conflict"), "{pushed}");
                     let reachable = laptop.sh("cd app; git fsck >&2; git rev-list --all");
                     assert!(commits.iter().flat_map(|it| it.lines()).all(|id| reachable.contains(id)), "{status}");
                 }
@@ -146,10 +156,204 @@ fn concurrent_work_leaves_every_commit_reachable() {
     }
 }
 
-/// Returns a second machine. Both have a repository with the branches `main` and `old`.
+#[test]
+fn housekeeping_on_both_machines_is_no_conflict() {
+    const FETCH: &str = "git -C ../../upstream commit -qm $RANDOM --allow-empty; git fetch -q";
+    const STASH: &str = "for i in 1 2; do echo $PWD >$i; git stash -qu; done; git gc -q";
+    for (works, check) in [
+        ([FETCH, FETCH], "test $(git rev-parse origin/main) = $(git -C ../../upstream rev-parse main)"),
+        ([STASH, STASH], "test -z $(git tag); for i in 1 2 3 4; do git stash pop -q; git reset -q --hard; done"),
+        (["advance old; git gc -q", "commit two; git gc -q"], "test $(git rev-list --count old main) = 4"),
+        (["git branch -qD old", "git gc -q"], "! git rev-parse -q --verify old"),
+        (["git gc -q; git branch -qD old", "commit two; git gc -q"], "! git rev-parse -q --verify old"),
+        (["git gc -q", "git branch -qD old"], "! git rev-parse -q --verify old"),
+    ] {
+        println!("{works:?}");
+        Laptop::test(async |laptop| {
+            let mut other = clone_repository(laptop).await;
+            for work in works {
+                laptop.sh(&format!("{TOOLS}; {work}"));
+                laptop.switch(&mut other);
+                sleep_ms(1000).await;
+            }
+            for _ in 0..3 {
+                sync_quietly(laptop, false).await;
+                laptop.switch(&mut other);
+            }
+            for _ in 0..2 {
+                laptop.sh(&format!("cd app; git fsck; {check}"));
+                laptop.switch(&mut other);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_work_tree_survives_its_pruning_on_another_machine() {
+    Laptop::test(async |laptop| {
+        let mut other = clone_repository(laptop).await;
+        for script in [
+            "git worktree add -q --detach $trees/fix; cd $trees/fix; commit fix; echo new >staged; git add staged",
+            "true",
+            "true",
+            "git worktree prune; git gc -q --prune=now; test ! -e .git/worktrees",
+            "true",
+            "true",
+            "git fsck; cd $trees/fix; test \"$(git show :staged HEAD:fix | xargs)\" = 'new fix'; git worktree remove -f .",
+            "true",
+        ] {
+            laptop.sh(&on_own_machine(&format!("{TOOLS}; {script}")));
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        assert!(!laptop.server().await.contains("worktrees"));
+    });
+}
+
+#[test]
+fn a_work_tree_whose_name_another_machine_takes_is_a_conflict() {
+    Laptop::test(async |laptop| {
+        let mut other = clone_repository(laptop).await;
+        const ADD: &str =
+            "git worktree prune; git gc -q --prune=now; git worktree add -q --detach $trees/fix; cd $trees/fix";
+        for script in [&format!("{ADD}; commit first"), "true", "true", &format!("{ADD}; commit second"), "true"] {
+            laptop.sh(&on_own_machine(&format!("{TOOLS}; {script}")));
+            laptop.sync().await;
+            laptop.switch(&mut other);
+        }
+        assert!(laptop.sync().await.conflict_advice().is_some());
+        laptop.sh("cd app; git fsck; git log --all --format=%s | grep first");
+    });
+}
+
+#[test]
+fn a_deleted_ref_does_not_return_from_packed_refs_that_both_machines_have_rewritten() {
+    Laptop::test(async |laptop| {
+        let mut other = clone_repository(laptop).await;
+        laptop.sh("cd app; echo new >1; git stash -q; git gc -q");
+        for _ in 0..2 {
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh("cd app; git stash drop -q; git branch -qD old");
+        laptop.switch(&mut other);
+        for script in ["commit two; git gc -q", "true", "true"] {
+            laptop.sh(&format!("{TOOLS}; {script}"));
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        let refs = laptop.sh("cd app; git fsck >&2; git for-each-ref --format='%(refname) %(subject)'");
+        assert_eq!(refs, "refs/heads/main two\nrefs/remotes/origin/main base\n");
+    });
+}
+
+#[test]
+fn a_work_tree_that_both_machines_have_can_be_removed() {
+    Laptop::test(async |laptop| {
+        let mut other = clone_repository(laptop).await;
+        const ADD: &str =
+            "cd app; git worktree add -q ../review old; echo ../../../../review/.git >.git/worktrees/review/gitdir";
+        for script in [ADD, "true", "rm -r app/.git/worktrees review/.git", "true", "true"] {
+            laptop.sh(script);
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh("test ! -e app/.git/worktrees");
+    });
+}
+
+#[test]
+fn locks_and_temporary_files_stay_on_their_machine() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("{START}; cd .git; touch gc.pid HEAD.lock refs/heads/main.lock objects/pack/tmp_pack_1"));
+        sync_quietly(laptop, false).await;
+        let server = laptop.server().await;
+        assert!(server.contains("refs/heads/main="), "{server}");
+        assert!(["gc.pid", ".lock", "tmp_pack"].iter().all(|name| !server.contains(name)), "{server}");
+
+        // A file that an earlier release has uploaded is still deleted everywhere.
+        let alice = laptop.cluster.connect(User::Alice).await.unwrap();
+        replace(&alice, "/Documents/app/.git/gc.log".as_ref(), b"old").await.unwrap();
+        for script in ["true", "rm app/.git/gc.log"] {
+            laptop.sh(script);
+            sync_quietly(laptop, false).await;
+        }
+        assert!(!laptop.server().await.contains("gc.log"));
+    });
+}
+
+#[test]
+fn a_one_way_folder_has_no_conflict_after_a_fetch() {
+    for choice in [Choice::SendOnly, Choice::ReceiveOnly] {
+        Laptop::test(async |laptop| {
+            let mut other = clone_repository(laptop).await;
+            other.new_choice = Some(choice);
+            for _ in 0..2 {
+                laptop.sh("git -C ../upstream commit -qm $RANDOM --allow-empty; git -C app fetch -q");
+                let status = laptop.sync().await;
+                assert_eq!(status.paths("conflicts"), [], "{status}");
+                laptop.switch(&mut other);
+            }
+        });
+    }
+}
+
+#[test]
+fn git_lists_no_marker_in_a_folder_that_is_a_repository() {
+    Laptop::test(async |laptop| {
+        laptop.sh("git init -q --template=; echo env >.gitignore");
+        let mut other = laptop.other_device(User::Alice);
+        for _ in 0..2 {
+            laptop.sh("echo secret >env");
+            laptop.device.gitignore = true;
+            sync_quietly(laptop, false).await;
+            assert!(!laptop.sh("git status --porcelain -uall").contains(".kfsignore-git"));
+            laptop.switch(&mut other);
+        }
+        // A machine that pairs only a subdirectory finds the marker in `.git`.
+        laptop.device.gitignore = false;
+        laptop.sh("rmdir .kfsignore-git");
+        laptop.sync().await;
+        std::fs::remove_dir_all(&other.root).unwrap();
+        laptop.device = laptop.other_device(User::Alice);
+        laptop.device.remote_dir = "/Documents/work";
+        laptop.sh("echo key >.gitignore; echo secret >key");
+        laptop.sync().await;
+        assert!(!laptop.server().await.contains("secret"));
+    });
+}
+
+#[test]
+fn the_marker_of_an_earlier_release_is_no_conflict_and_can_be_replaced() {
+    Laptop::test(async |laptop| {
+        laptop.sh("touch .kfsignore-git; echo env >.gitignore; echo secret >env");
+        let mut other = laptop.other_device(User::Alice);
+        other.gitignore = true;
+        for script in ["true", "echo secret >env", "rm .kfsignore-git; mkdir .kfsignore-git", "true", "true"] {
+            laptop.sh(script);
+            sync_quietly(laptop, false).await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh("test -d .kfsignore-git");
+        assert!(!laptop.server().await.contains("secret"));
+    });
+}
+
+/// Hides the other machine's work trees from the script. Its own are in `$trees`, outside the folder.
+fn on_own_machine(script: &str) -> String {
+    format!(
+        r#"shopt -s nullglob; trees=$PWD-trees; others=$(dirname $PWD)/$([[ $PWD = */other ]] && echo laptop || echo other)-trees
+        mkdir -p $trees $others; mv $others $others-hidden; trap 'mv $others-hidden $others' EXIT; {script}"#
+    )
+}
+
+/// Returns a second machine. Both have a repository with the branches `main` and `old`, and the remote `origin`.
 async fn clone_repository(laptop: &mut Laptop) -> Device {
     laptop.sh(START);
-    laptop.sh(&format!("{TOOLS}; git checkout -qb old; commit early; git checkout -q main"));
+    laptop.sh(&format!(
+        "{TOOLS}; git clone -q --template= . ../../upstream; git remote add origin ../../upstream; git fetch -q
+        git checkout -qb old; commit early; git checkout -q main"
+    ));
     let mut other = laptop.other_device(User::Alice);
     for _ in 0..2 {
         laptop.sync().await;
