@@ -41,6 +41,10 @@ test_targets() {
     terminal n 'replaces the remote /a.csv with b.csv' put b.csv a.csv
     terminal n 'looks like an address' put a.csv alice@localhost:9092:
     fails 'add -T' k put b.csv a.csv
+    # No local pattern matches both a relative and an absolute path.
+    mkdir -p new/etc
+    k put -r new/etc /etc
+    k rm -r /etc
     terminal y 'uploaded 1 file, 6 B' put a.csv b.csv
     same "$(k ls / | xargs) $(k get /a.csv /b.csv - | xargs)" 'a.csv b.csv t a.csv a.csv'
 }

@@ -162,7 +162,7 @@ async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, has_yes: 
     let local = Path::new(to);
     let is_like = |source: &Path| {
         (!means_directory(to) || means_directory(source.as_os_str()))
-            && (local.is_relative() || source.iter().nth(1) == local.iter().nth(1))
+            && (local.is_relative() || source.iter().take(2).eq(local.iter().take(2)))
     };
     let (doubt, advice) = match sources {
         // The answer would be taken from the data.
