@@ -83,7 +83,7 @@ const REFERENCE_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Serialize, Deserialize)]
 enum Entry {
     Session(SessionId),
-    Request(Request),
+    Request(Box<Request>),
     Content(Content),
     /// A session, and the entry number and request number of each change sent in it.
     Sent(SessionId, Vec<(u64, RequestNo)>),
@@ -371,7 +371,7 @@ impl JournalFile {
         chunks: BTreeSet<ChunkName>,
     ) -> io::Result<()> {
         let entry = request.entry;
-        let span = self.append(key, &Entry::Request(request), payload)?;
+        let span = self.append(key, &Entry::Request(Box::new(request)), payload)?;
         self.index_request(entry, span, chunks);
         Ok(())
     }
@@ -478,12 +478,13 @@ impl JournalFile {
     pub(super) fn requests(&self, key: &Key) -> io::Result<Vec<Pending>> {
         let mut out = Vec::new();
         for (entry, kept) in &self.requests {
-            let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.span)? else {
+            let Some((Entry::Request(request), sent, payload)) = self.read(key, kept.span)? else {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "a record changed while it was read; check the disk",
                 ));
             };
+            let mut request = *request;
             if let Some(RequestNo(assigned)) = kept.acknowledged {
                 request.only_in = None;
                 if let Op::Upload(Upload::Create { new, .. }) = &mut request.op
