@@ -63,7 +63,7 @@ pub use history::ThinningScope;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
 pub use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
-pub use rows::{StoredUsage, add_usage, file_count, find_path};
+pub use rows::{StoredUsage, add_usage, file_count, find_path, home_usage};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;

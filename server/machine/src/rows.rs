@@ -28,7 +28,7 @@ pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
 pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
 pub(super) use transaction::{Allowance, ReplayContext, RequestContext, Results, Transaction, reserved_amount};
 pub(super) use usage::note_use;
-pub use usage::{StoredUsage, add_usage, file_count};
+pub use usage::{StoredUsage, add_usage, file_count, home_usage};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
 

@@ -26,7 +26,8 @@ pub enum ThinningScope {
     All,
     /// Those that recent history does not need.
     Old,
-    /// All but the newest and the one before the largest loss, because the user's own changes fill the disk.
+    /// All of the home but the newest and the one before the largest loss, because the user's own changes fill the disk.
+    /// Shares stay, because their history is that of several users.
     Churn,
 }
 

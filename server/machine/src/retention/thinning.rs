@@ -95,7 +95,7 @@ pub(super) fn thin(txn: &mut Transaction, mut budget: usize) -> bool {
             Some(target) => (target, ExpiryReason::LowDisk),
             None => (limit, ExpiryReason::Limit),
         };
-        let namespaces = namespaces_to_thin(txn, goal, reason);
+        let namespaces = namespaces_to_thin(txn, goal, reason, state.scope);
         if free_expired(txn, &namespaces, &mut budget) {
             continue;
         }
@@ -136,14 +136,20 @@ pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv, scope: ThinningScope)
     }));
     sizes.into_iter().rfind(|(_, home)| {
         txn.ctx.namespace = *home;
-        let namespaces = namespaces_to_thin(&mut txn, 0, ExpiryReason::LowDisk);
+        let namespaces = namespaces_to_thin(&mut txn, 0, ExpiryReason::LowDisk, scope);
         choose_victim(&mut txn, &namespaces, Reach::of(scope), &mut Cursors::new()).is_some()
     })
 }
 
 /// The owner's namespaces, largest history first; none if together they are within `goal_bytes`.
-fn namespaces_to_thin(txn: &mut Transaction, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
+fn namespaces_to_thin(
+    txn: &mut Transaction,
+    goal_bytes: u64,
+    reason: ExpiryReason,
+    scope: ThinningScope,
+) -> Vec<NamespaceId> {
     let mut sizes = history::for_each_owned(txn, |txn| (history::expiring_bytes(txn), txn.ctx.namespace));
+    sizes.retain(|(_, namespace)| scope != ThinningScope::Churn || !namespace.is_share());
     if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
         return Vec::new();
     }

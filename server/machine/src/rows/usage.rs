@@ -38,7 +38,21 @@ impl StoredUsage {
 
 /// Adds this partition's usage to `by_home`.
 pub fn add_usage(kv: &mut dyn Kv, by_home: &mut BTreeMap<NamespaceId, StoredUsage>) {
-    for (namespace, row) in namespaces(kv) {
+    let rows = namespaces(kv);
+    add_rows(kv, rows, by_home);
+}
+
+/// The usage of each home in this partition, without its owner's shares.
+pub fn home_usage(kv: &mut dyn Kv) -> BTreeMap<NamespaceId, StoredUsage> {
+    let mut rows = namespaces(kv);
+    rows.retain(|(namespace, _)| !namespace.is_share());
+    let mut by_home = BTreeMap::new();
+    add_rows(kv, rows, &mut by_home);
+    by_home
+}
+
+fn add_rows(kv: &mut dyn Kv, rows: Vec<(NamespaceId, NamespaceRow)>, by_home: &mut BTreeMap<NamespaceId, StoredUsage>) {
+    for (namespace, row) in rows {
         let owner = namespace.is_share().then(|| kv.get(&key(kind::OWNER, namespace).done())).flatten();
         let usage = by_home.entry(owner.map_or(namespace, |home| decode(&home))).or_default();
         let pinned_bytes = kv.get(&timeline_key(namespace)).map_or(0, |row| decode::<Timeline>(&row).pinned_bytes);

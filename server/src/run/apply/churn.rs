@@ -1,7 +1,7 @@
 //! Finds the users who fill a low disk with their own history.
 //!
-//! A user *churns* if both the history and the total grow. A deletion only moves bytes into history, and a new file adds
-//! none to it, so neither costs a user recent versions.
+//! A user *churns* if the home's history grows by more than its files have shrunk. A deletion only moves bytes into
+//! history, and a new file adds none to it, so neither costs a user recent versions.
 
 use kfs_machine::StoredUsage;
 use proto::NamespaceId;
@@ -20,8 +20,9 @@ pub(super) struct Churn {
 
 #[derive(Clone, Copy)]
 struct Sizes {
+    file_bytes: u64,
+    /// Includes the later deletions, which are no churn.
     history_bytes: u64,
-    total_bytes: u64,
 }
 
 impl Churn {
@@ -33,12 +34,15 @@ impl Churn {
     ) -> Vec<(NamespaceId, u64)> {
         let (before, mut targets) = (std::mem::take(&mut self.lowest), Vec::new());
         for (home, usage) in usage {
-            let now = Sizes { history_bytes: usage.history_bytes, total_bytes: usage.total_bytes() };
-            let mut lowest = before.get(&home).map_or(now, |before| Sizes {
-                history_bytes: before.history_bytes.min(now.history_bytes),
-                total_bytes: before.total_bytes.min(now.total_bytes),
+            let now = Sizes { file_bytes: usage.bytes, history_bytes: usage.history_bytes };
+            let mut lowest = before.get(&home).map_or(now, |before| {
+                let deleted = before.file_bytes.saturating_sub(now.file_bytes);
+                Sizes {
+                    file_bytes: before.file_bytes.min(now.file_bytes),
+                    history_bytes: before.history_bytes.saturating_add(deleted).min(now.history_bytes),
+                }
             });
-            let churned = (now.history_bytes - lowest.history_bytes).min(now.total_bytes - lowest.total_bytes);
+            let churned = now.history_bytes - lowest.history_bytes;
             if churned > reserve_bytes / MIN_CHURN_DIVISOR && now.history_bytes > reserve_bytes {
                 let target = now.history_bytes.saturating_sub(churned.saturating_mul(THINNING_FACTOR));
                 targets.push((home, target.max(reserve_bytes)));
@@ -69,6 +73,7 @@ mod tests {
     fn uploads_deletions_and_small_edits_are_no_churn() {
         assert_eq!(targets([(0, 5000), (9000, 5000)]), [None; 2]);
         assert_eq!(targets([(9000, 5000), (0, 14_000), (0, 14_010)]), [None; 3]);
+        assert_eq!(targets([(9000, 5000), (4000, 10_000), (5000, 10_000)]), [None; 3]);
     }
 
     #[test]

@@ -75,8 +75,7 @@ impl LowDisk {
         let Some(reserve_bytes) = packs.reserve_bytes() else { return false };
         let mut has_thinned = false;
         for at in partitions {
-            let mut usage = BTreeMap::new();
-            kfs_machine::add_usage(&mut at.store, &mut usage);
+            let usage = kfs_machine::home_usage(&mut at.store);
             for (home, target_bytes) in self.churn.entry(at.number).or_default().targets(usage, reserve_bytes) {
                 let record = AccountRecord::ShrinkHistory { home, target_bytes, scope: ThinningScope::Churn };
                 drop(own.append_body(at.number, &record));

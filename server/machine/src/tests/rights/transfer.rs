@@ -166,6 +166,37 @@ fn churn_in_an_unfinished_share_expires_none_of_the_owners_own_versions() {
     assert_thinned_separately(world, User::Owner, User::Writer, shared.file);
 }
 
+#[test]
+fn churn_on_a_low_disk_thins_a_home_but_not_its_shares() {
+    let Fixture { mut world, shared, .. } = Fixture::new();
+    let home = User::Owner.key().home;
+    let own = &mut world.enter(9, User::Owner, None).expect("opens");
+    let writer = &mut world.enter(10, User::Writer, Some(Role::Writer)).expect("opens");
+    let file = world.mkfile(own, Ino::root(home), "own");
+    let own_bytes = churn(&mut world, own, file, 5);
+    let shared_bytes = churn(&mut world, writer, shared.file, 12);
+    assert!(crate::home_usage(&mut world.kv)[&home].history_bytes < shared_bytes, "members' churn is not the owner's");
+
+    let scope = crate::ThinningScope::Churn;
+    let record = world.sealed_server_body(&AccountRecord::ShrinkHistory { home, target_bytes: 0, scope });
+    world.effects(&record);
+    assert!(churn(&mut world, own, file, 0) < own_bytes);
+    assert_eq!(churn(&mut world, writer, shared.file, 0), shared_bytes);
+}
+
+/// Overwrites a file `count` times, and returns the size of its namespace's history.
+fn churn(world: &mut World, client: &mut Client, file: Ino, count: usize) -> u64 {
+    for _ in 0..count {
+        world.call_with(client, write(file, 0, 100_000, 4), b"data").expect("writes");
+        world.response_to(client, Extension::History(HistoryRequest::Resolve(When::Now)));
+        world.tick(500);
+    }
+    match world.response_to(client, Extension::History(HistoryRequest::Usage)) {
+        Response::History(HistoryResponse::Usage(usage)) => usage.bytes,
+        other => panic!("{other:?}"),
+    }
+}
+
 fn assert_thinned_separately(mut world: World, owner: User, member: User, shared_file: Ino) {
     let UserKey { name: user, home, .. } = owner.key();
     let change = PolicyChange { limit: Some(HistoryLimit::Bytes(500_000)), protect_ms: None };
@@ -173,17 +204,6 @@ fn assert_thinned_separately(mut world: World, owner: User, member: User, shared
     world.effects(&record);
     let own = &mut world.enter(9, owner, None).expect("opens");
     let writer = &mut world.enter(10, member, Some(Role::Writer)).expect("opens");
-    let churn = |world: &mut World, client: &mut Client, file: Ino, count: usize| {
-        for _ in 0..count {
-            world.call_with(client, write(file, 0, 100_000, 4), b"data").expect("writes");
-            world.response_to(client, Extension::History(HistoryRequest::Resolve(When::Now)));
-            world.tick(500);
-        }
-        match world.response_to(client, Extension::History(HistoryRequest::Usage)) {
-            Response::History(HistoryResponse::Usage(usage)) => usage.bytes,
-            other => panic!("{other:?}"),
-        }
-    };
     let file = world.mkfile(own, Ino::root(home), "own");
     let own_bytes = churn(&mut world, own, file, 5);
     assert!(own_bytes >= 400_000 && churn(&mut world, writer, shared_file, 12) <= 500_000);
