@@ -54,7 +54,8 @@ pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
         Problem::Full => (
             "has no space for new data",
             "free space or inodes on its disk or bucket, or enlarge it. To purge history, find the largest with \
-             `kfs-server user list`, and lower `kfs-server user history NAME --limit`",
+             `kfs-server user list`, and lower `kfs-server user history NAME --limit`. In a bucket, also lower \
+             --restore-point-count",
         ),
         Problem::LowDisk => ("is low on disk space", "free space on its disk, or enlarge it"),
         Problem::Lagging => ("is over 30 s behind the log", "check its load and its connection to Kafka"),

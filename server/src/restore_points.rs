@@ -36,22 +36,29 @@ pub(crate) struct Schedule {
     pub interval: Duration,
     /// How many points to keep. With 0, all points are deleted and none is written.
     pub count: usize,
-    /// Nobody has chosen `count`, so it must first grow to the number of points that an earlier setting has left.
+    /// Nobody has consented to a lower `count`, so it must first grow to the number of stored points.
     adopts_stored: bool,
 }
 
 impl Schedule {
-    pub fn new(interval: Option<Duration>, count: Option<usize>) -> Schedule {
+    pub fn new(interval: Option<Duration>, count: Option<usize>, has_consent: bool) -> Schedule {
         Schedule {
             interval: interval.unwrap_or(DEFAULT_INTERVAL),
             count: count.unwrap_or(DEFAULT_COUNT),
-            adopts_stored: count.is_none(),
+            adopts_stored: !has_consent,
         }
     }
 
     fn count_to_keep(&mut self, stored: usize) -> usize {
-        if std::mem::take(&mut self.adopts_stored) {
-            self.count = self.count.max(stored);
+        // A server that stops between writing a point and pruning leaves one more.
+        let expected = self.count + usize::from(self.count > 0);
+        if std::mem::take(&mut self.adopts_stored) && stored > expected {
+            tracing::warn!(
+                "keeping the {stored} restore points that exist; to delete all but {}, restart with \
+                 --restore-point-count and --yes",
+                self.count
+            );
+            self.count = stored;
         }
         self.count
     }
@@ -233,16 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn the_default_count_keeps_as_many_points_as_an_earlier_setting_has_left() {
+    fn only_consent_lowers_the_number_of_points() {
         let mock = crate::s3::mock::MockS3::start();
         let oldest_of = |newest: u64, schedule: &mut Schedule| {
             let manifest = |number| (format!("points/{number:010}-5.manifest"), Vec::new());
             mock.state().objects = (1..=newest).map(manifest).collect();
             delete_expired(&mock.bucket(), schedule).unwrap().remaining[0].number
         };
-        let [mut new, mut inherited] = [Schedule::new(None, None); 2];
+        let [mut new, mut inherited] = [Schedule::new(None, None, false); 2];
         assert_eq!([1, 25].map(|newest| oldest_of(newest, &mut new)), [1, 2]);
         assert_eq!([40, 41].map(|newest| oldest_of(newest, &mut inherited)), [1, 2]);
+        let lowered = |stored, has_consent| oldest_of(stored, &mut Schedule::new(None, Some(2), has_consent));
+        assert_eq!([lowered(24, false), lowered(24, true), lowered(3, false)], [1, 23, 2]);
     }
 
     #[test]
@@ -251,7 +260,8 @@ mod tests {
         let objects = |number: u64| ["0", "manifest"].map(|suffix| format!("points/{number:010}-5.{suffix}"));
         mock.state().objects = (1..=3).flat_map(objects).map(|key| (key, Vec::new())).collect();
         mock.state().failing = Some(("DELETE /b/points/0000000001-5.manifest", 403, "AccessDenied"));
-        let Pruned { remaining, failures } = delete_expired(&mock.bucket(), &mut Schedule::new(None, Some(1))).unwrap();
+        let Pruned { remaining, failures } =
+            delete_expired(&mock.bucket(), &mut Schedule::new(None, Some(1), true)).unwrap();
         assert!(remaining.iter().map(|point| point.number).eq([1, 3]) && failures.len() == 1);
         assert!(mock.state().objects.keys().cloned().eq([1, 3].into_iter().flat_map(objects)));
     }

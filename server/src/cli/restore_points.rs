@@ -3,7 +3,6 @@
 use super::Setting;
 use crate::restore_points::{Schedule, Scheduler};
 use anyhow::Result;
-use proto::consent::{self, ADD_YES};
 use std::time::Duration;
 
 #[derive(clap::Args)]
@@ -12,12 +11,12 @@ pub(super) struct ScheduleArgs {
     /// 1h.
     #[arg(long, value_name = "DURATION", env = "KFS_RESTORE_POINT_INTERVAL", value_parser = interval)]
     restore_point_interval: Option<Duration>,
-    /// Keep this many restore points and delete older ones; 0 deletes all. The default is 24, or as many as exist.
+    /// Keep this many restore points and delete older ones; 0 deletes all. The default is 24.
     #[arg(long, value_name = "N", env = "KFS_RESTORE_POINT_COUNT")]
     #[arg(value_parser = clap::value_parser!(u16).range(..=1000))]
     restore_point_count: Option<u16>,
-    /// Do not ask on a terminal before a lower count deletes restore points.
-    #[arg(long)]
+    /// Confirm that a lower count deletes restore points. Otherwise the server keeps as many as exist.
+    #[arg(long, env = "KFS_RESTORE_POINT_YES")]
     yes: bool,
 }
 
@@ -27,17 +26,9 @@ impl ScheduleArgs {
         if interval.is_none() && count.is_none() && !crate::data::has_bucket(&setting.data) {
             return Ok(None);
         }
-        let schedule = Schedule::new(interval, count);
-        let scheduler = Scheduler::open(schedule, &setting.data, setting.key_file.as_deref())?;
-        // A service must not wait for the bucket. It logs the number instead.
-        if count.is_some()
-            && consent::can_ask()
-            && let Some(stored) = scheduler.stored_points().filter(|stored| *stored > schedule.count)
-        {
-            let effect = format!("this deletes up to {} of the {stored} restore points", stored - schedule.count);
-            consent::require(self.yes, &effect, ADD_YES)?;
-        }
-        Ok(Some(scheduler))
+        // Without consent, the server keeps the stored points. It neither waits for the bucket nor fails to start.
+        let schedule = Schedule::new(interval, count, self.yes && count.is_some());
+        Scheduler::open(schedule, &setting.data, setting.key_file.as_deref()).map(Some)
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn capture(
 ) -> Result<usize> {
     ensure!(
         !packs.is_last_upload_refused(),
-        "the bucket refuses uploads. If it is full, enlarge it or lower --restore-point-count: existing points keep \
+        "the bucket refuses uploads. If it is full, enlarge it or lower --restore-point-count with --yes: existing points keep \
          the space of deleted files"
     );
     let epoch = wait_for_version(queries, log)?;

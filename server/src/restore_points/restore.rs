@@ -44,7 +44,7 @@ impl Catalog {
         ensure!(
             !points.is_empty(),
             "it has no restore points; give the URL of `init --objects`, without a server id. Servers write none \
-             with --restore-point-count 0"
+             with --restore-point-count 0 --yes"
         );
         points.sort_by_key(|(unix_s, _)| Reverse(*unix_s));
         Ok(Catalog { points: points.into_iter().map(|(_, point)| point).collect(), recovery })
