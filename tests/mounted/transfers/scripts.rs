@@ -48,6 +48,11 @@ fn ordinary_nightly_mirrors_need_no_consent() {
 }
 
 #[test]
+fn a_mirror_of_a_much_smaller_unrelated_source_deletes_nothing() {
+    follow("wrong_source");
+}
+
+#[test]
 fn a_mirror_carries_a_later_chmod() {
     follow("modes");
 }

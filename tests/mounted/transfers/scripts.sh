@@ -468,6 +468,23 @@ test_nightly() {
     night
 }
 
+test_wrong_source() {
+    files one/dump two/{a,b} many/{1..20} stray/.keep other/x{1..10}
+    mkdir empty
+    k put -r one two many empty stray other /
+    for pair in empty:one stray:two other:many; do
+        local source=${pair%:*} target=${pair#*:}
+        local before=$(names $target)
+        exits 1 k put -rT --delete $source /$target
+        exits 1 k get -rT --delete /$source $target
+        grep 'nothing was deleted.*--yes' log
+        for name in $before; do
+            test -e $target/$name
+            k ls /$target/$name
+        done
+    done
+}
+
 test_undelete_quota() {
     noise 600K | k put - /old
     k rm /old

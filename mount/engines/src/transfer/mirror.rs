@@ -150,8 +150,9 @@ impl Mirror {
         let new = new + self.displaced.borrow().len() as u64;
         let total = files + remaining;
         let mut losses = Vec::new();
+        let is_wrong_source = remaining == 0 && files > 0 && 2 * new <= files;
         // A new file makes up for a deleted one, so that renames and builds with new names need no consent.
-        if is_mass_deletion(files.saturating_sub(new), total) {
+        if is_wrong_source || is_mass_deletion(files.saturating_sub(new), total) {
             losses.push(format!("{files} of the target's {total} files"));
         }
         losses.extend(extras.values().filter_map(Stored::share).map(|share| format!("the link to the share {share}")));
