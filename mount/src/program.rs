@@ -4,7 +4,7 @@
 //! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
 //! once it has read the remote directory and mounted it.
 
-mod journal;
+pub(crate) mod journal;
 pub(crate) mod owners;
 mod replace;
 

@@ -88,8 +88,9 @@ fn synced_folders(report: &mut Report) {
 }
 
 fn disks(config: &Config, report: &mut Report) {
-    match journal_dir().map(|dir| JournalConfig::new(dir, config.mount.journal)) {
-        _ if config.mount.journal == 0 => report.skip("disk", "the journal is disabled"),
+    let size = crate::program::journal::size(&config.mount, journal_dir().as_deref());
+    match journal_dir().map(|dir| JournalConfig::new(dir, size)) {
+        _ if size == 0 => report.skip("disk", "the journal is disabled"),
         Some(journal) => disk(&journal.dir, "XDG_STATE_HOME", journal.leaves_bytes, journal.max_bytes, report),
         None => report.problem("disk", "the journal has no directory", "set XDG_STATE_HOME or HOME"),
     }
