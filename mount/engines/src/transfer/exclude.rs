@@ -97,8 +97,15 @@ impl Pattern {
         self.parts.is_empty()
     }
 
-    /// Refuses `dir/file` for the source `dir/`. rsync would not match `file`, which most users mean.
+    /// Refuses a pattern that would miss what most users mean, such as `dir/file` for the source `dir/`.
     pub(super) fn check(&self, root: &Root) -> Result<()> {
+        ensure!(
+            !self.has_wildcard_above(root),
+            "the pattern {text} has a wildcard above the source {}; spell out the source, or write .{text} if the \
+             pattern starts below it",
+            shown(&root.path),
+            text = shown(&self.text)
+        );
         if let ([Part::AnyNames, Part::Name(first, _), rest @ ..], Some(name)) = (&self.parts[..], root.spelled.last())
         {
             let text = shown(&self.text);
@@ -110,6 +117,14 @@ impl Pattern {
             );
         }
         Ok(())
+    }
+
+    /// Whether it is an absolute path that leads into the source only through a wildcard, as `/home/**/*.key` does.
+    fn has_wildcard_above(&self, root: &Root) -> bool {
+        let (Some(Part::Name(first, _)), [top, _, ..]) = (self.parts.first(), &root.absolute[..]) else { return false };
+        let enters = |len: usize| fits(&self.parts[..len], &root.absolute) && !self.selects_all(&self.parts[len..]);
+        let is_spelled = self.spelled_rest(root).is_some();
+        self.text.starts_with('/') && first.equals(top) && !is_spelled && (2..self.parts.len()).any(enters)
     }
 
     pub(super) fn matches(&self, root: &Root, below: &[Name], is_dir: bool) -> bool {
@@ -127,24 +142,29 @@ impl Pattern {
     fn readings<'p>(&'p self, root: &Root) -> impl Iterator<Item = &'p [Part]> {
         let start = self.parts.iter().take_while(|part| part.is_any_names()).count();
         let parts = &self.parts[start..];
-        let is_absolute = self.text.starts_with('/');
         let name = root.spelled.last().filter(|_| root.has_name);
         let after_name = name.and_then(|name| parts.split_first().filter(|(first, _)| first.matches(name)));
+        let rests = [after_name.map(|(_, rest)| rest), self.spelled_rest(root)];
+        let rests = rests.map(|rest| rest.filter(|rest| !(root.is_only_dir && self.selects_all(rest))));
+        (!self.is_empty()).then_some(&self.parts[..]).into_iter().chain(rests.into_iter().flatten())
+    }
+
+    /// The parts after the source's whole path, if the pattern starts with that.
+    fn spelled_rest(&self, root: &Root) -> Option<&[Part]> {
+        let start = self.parts.iter().take_while(|part| part.is_any_names()).count();
+        let is_absolute = self.text.starts_with('/');
         let path = if is_absolute { &root.absolute } else { &root.spelled };
         // A single name without an anchor follows rsync's rule for the source's name.
         let is_full_path = start == 0 && !path.is_empty() || start == 1 && path.len() > 1;
-        let after_path = parts.split_at_checked(path.len()).filter(|(head, _)| {
-            // `/home/*/.ssh` is meant for the source `/home/me`.
-            let wildcard = Some(path.len()).filter(|len| *len > 1 && (is_absolute || !root.is_only_dir));
-            let is_spelled = |(number, (part, name)): (usize, (&Part, &Name))| match part {
-                Part::Name(text, _) => text.equals(name) || wildcard == Some(number) && part.matches(name),
-                Part::AnyNames => false,
-            };
-            is_full_path && (1..).zip(head.iter().zip(path)).all(is_spelled)
-        });
-        let rests = [after_name.map(|(_, rest)| rest), after_path.map(|(_, rest)| rest)];
-        let rests = rests.map(|rest| rest.filter(|rest| !(root.is_only_dir && self.selects_all(rest))));
-        (!self.is_empty()).then_some(&self.parts[..]).into_iter().chain(rests.into_iter().flatten())
+        let (head, rest) = self.parts[start..].split_at_checked(path.len()).filter(|_| is_full_path)?;
+        // `/home/*/.ssh` is meant for the source `/home/me`, and `src/*/.env` for `src/app`.
+        let is_meant = is_absolute || root.path.is_relative() || !root.is_only_dir;
+        let wildcard = Some(path.len()).filter(|len| *len > 1 && is_meant);
+        let is_spelled = |(number, (part, name)): (usize, (&Part, &Name))| match part {
+            Part::Name(text, _) => text.equals(name) || wildcard == Some(number) && part.matches(name),
+            Part::AnyNames => false,
+        };
+        (1..).zip(head.iter().zip(path)).all(is_spelled).then_some(rest)
     }
 
     /// Whether these parts match a directory itself, or all its entries.
@@ -280,6 +300,7 @@ mod tests {
         for text in ["app/*", "**/app/**", "/srv/app/**", "*/*"] {
             assert!(!matches(text, "/srv/app", 1, "main.c") && matches(text, "/srv/app/", 2, "main.c"), "{text}");
         }
+        assert!(matches("src/*/.env", "src/app", 1, ".env") && matches("src/*/.env", "src/app", 2, ".env"));
         assert!(!matches("app", "app", 1, "") && matches("app", "app", 2, "") && !matches("app/**", "app", 2, ""));
     }
 
@@ -292,6 +313,10 @@ mod tests {
             text.parse::<Pattern>().unwrap().check(&Root::remote(source.as_ref(), true, 1)).is_ok()
         };
         assert!(!check("app/.env", "srv/app/") && check("app/.env", "srv/app"));
+        assert!(!check("/home/**/*.key", "/home/me") && !check("/home/*/app/.env", "/home/me/app"));
+        for text in ["/home/*/.ssh", "/home/me/**/*.key", "/home/**", "./home/**/*.key", "/home/other/x"] {
+            assert!(check(text, "/home/me"), "{text}");
+        }
         assert!(check("**/app/.env", "app/") && check("app/*", "app/") && !matches("**/app/.env", "app/", 1, ".env"));
     }
 }
