@@ -1,5 +1,7 @@
 //! Reads git's index: the files that a repository tracks, and what it has staged for them.
 
+mod bounds;
+
 use crate::local::{Disk, disk};
 use crate::model::{Hash, Node, RelPath, hash};
 use gix_index::entry::Flags;
@@ -98,7 +100,8 @@ fn read_bytes(file: File) -> Option<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8], kind: Kind) -> Option<State> {
-    let (state, _) = State::from_bytes(bytes, SystemTime::UNIX_EPOCH.into(), kind, Default::default()).ok()?;
+    let bytes = bounds::essentials(bytes, kind.len_in_bytes())?;
+    let (state, _) = State::from_bytes(&bytes, SystemTime::UNIX_EPOCH.into(), kind, Default::default()).ok()?;
     (state.link().is_some() || named(&state).iter().all(|(path, _)| !path.is_empty())).then_some(state)
 }
 
@@ -142,6 +145,22 @@ mod tests {
         let entry = |flags_and_path: &[u8]| [b"\0\0\x81\xa4", empty_blob.as_bytes(), flags_and_path].concat();
         let expected = hash(&[entry(b"\0\0a\0"), entry(b"\x40\0\x20\0b\0")].concat());
         assert_eq!(Index::read(&dir.path().join(".git/index")).unwrap().digest, expected);
+    }
+
+    #[test]
+    fn an_index_that_would_exhaust_memory_or_the_stack_is_harmless() {
+        let parse = |count: u32, rest: &[u8]| {
+            Index::parse(&[b"DIRC\0\0\0\x04", &count.to_be_bytes()[..], rest, &[0; 20]].concat(), "index".as_ref())
+        };
+        // Each entry keeps the whole path of the one before.
+        let entry = |added: &[u8]| [&[0; 63], added, &[0]].concat();
+        let repeats = |count| [entry(&vec![b'a'; 1 << 20]), entry(b"a").repeat(count)].concat();
+        assert_eq!(parse(3, &repeats(2)).unwrap().files.len(), 3);
+        assert!(parse(400_001, &repeats(400_000)).is_none());
+
+        let trees = b"a\0-1 1\n".repeat(1 << 20);
+        let extension = [b"TREE", &(trees.len() as u32).to_be_bytes()[..], &trees].concat();
+        assert_eq!(parse(1, &[entry(b"a"), extension].concat()).unwrap().files.len(), 1);
     }
 
     #[test]
