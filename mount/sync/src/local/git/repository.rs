@@ -41,14 +41,16 @@ impl Repository {
         Repository::open(&disk.join(dir), dir, RelPath::default())
     }
 
-    /// The repository whose work tree starts above `dir`. Like git, it searches only one filesystem.
+    /// The repository whose work tree starts above `dir`. Like git, it searches only one filesystem, and uses no
+    /// repository of another user.
     pub fn around(disk: &Disk, dir: &RelPath) -> Option<Repository> {
         let start = disk.join(dir);
-        let device = start.metadata().ok()?.dev();
-        let mut tops = start.ancestors().skip(1).take_while(|top| top.metadata().is_ok_and(|it| it.dev() == device));
+        let own = start.metadata().ok()?;
+        let mut tops = start.ancestors().skip(1).take_while(|top| top.metadata().is_ok_and(|it| it.dev() == own.dev()));
         tops.find_map(|top| {
             let prefix = RelPath::new(start.strip_prefix(top).ok()?.as_os_str().as_bytes());
-            Repository::open(top, dir, prefix).filter(|it| it.own_dir.join("HEAD").exists())
+            let is_own = |it: &Repository| it.own_dir.join("HEAD").metadata().is_ok_and(|head| head.uid() == own.uid());
+            Repository::open(top, dir, prefix).filter(is_own)
         })
     }
 

@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::Path;
 
+/// Only a rule for all entries of a directory matches this name.
+const ANY_NAME: &[u8] = b"\x01";
+
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct OuterRules {
     /// One ignore file for the top of the work tree.
@@ -37,6 +40,9 @@ impl OuterRules {
                 lines.extend(read_lines(&file)?.iter().map(|line| rebase(line, &dir.parent())));
             }
             drop_rules_for(dir, &mut lines, rules.case());
+        }
+        if !prefix.is_root() {
+            drop_rules_for(&prefix.join(ANY_NAME), &mut lines, rules.case());
         }
         Ok(OuterRules { text: lines.join(&b'\n'), ..rules })
     }

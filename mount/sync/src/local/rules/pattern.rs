@@ -26,6 +26,11 @@ pub fn parse(text: &[u8], kind: RuleKind, syntax: Syntax) -> Result<Vec<Pattern>
             spellings = expand_braces(line);
             ensure!(spellings.len() <= MAX_EXPANSIONS, "line {number} has too many alternatives in braces; split it");
         }
+        // Unlike git, kfs ignores any white space at the end of a line.
+        let trimmed = |line: &Vec<u8>| {
+            Some(str::from_utf8(line).ok()?.trim_end().as_bytes().to_vec()).filter(|it| is_own && it != line)
+        };
+        spellings.extend(Vec::from_iter(spellings.iter().filter_map(trimmed)));
         for spelling in spellings {
             patterns.extend(parse_line(&spelling));
             patterns.extend(composed(&spelling).filter(|_| is_own).and_then(|line| parse_line(&line)));

@@ -41,6 +41,13 @@ fn ignore_files_may_have_a_bom_and_crlf() {
 }
 
 #[test]
+fn a_kfs_rule_may_end_in_any_white_space() {
+    for text in [".env\t", ".env\u{a0}", ".env \t "] {
+        assert!(rules("", text, RuleKind::Kfsignore, Syntax::Git).excludes(&".env".into(), false), "{text:?}");
+    }
+}
+
+#[test]
 fn a_file_with_a_run_of_zeros_is_damaged() {
     for kind in [RuleKind::Kfsignore, RuleKind::Gitignore] {
         assert!(pattern::parse(b"ok\n\0\0\0\0", kind, Syntax::Git).unwrap_err().to_string().starts_with("line 2"));
@@ -188,7 +195,7 @@ fn gits_configuration_names_the_global_rules() {
 
 #[test]
 fn a_rule_for_the_whole_folder_does_not_count() {
-    for rule in ["*", "up/", "/up/folder"] {
+    for rule in ["*", "up/", "/up/folder", "up/folder/*", "up/**"] {
         let script = format!(
             "git init -q --template=; printf '%s\\n' .env '{rule}' >.gitignore; git init -q --template= up/folder/app
             cd up/folder; touch .kfsignore-git .env notes app/code; printf '%s\\n' notes app/code"
