@@ -574,12 +574,14 @@ impl Scanner<'_> {
             let is_new = !is_dir && item.base.is_none() && item.now.remote.is_none();
             is_new && (parent.rules.excludes_original_of(path) || git::kind(self.disk, path) == Some(git::Kind::Local))
         };
+        // A corrected configuration ends the pause that an invalid one has caused.
+        let has_git_config = || path.is_dot_git() || path.name() == b"config" && path.parent().is_dot_git();
         // The unknown rules of a paused directory may include a synced path again.
         if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_local_only() {
             Some(Skip::Ignored)
         } else if !self.pairing.choices.only.includes(path, is_dir) && !has_rules() {
             Some(Skip::Unselected)
-        } else if parent.is_paused && !has_rules() {
+        } else if parent.is_paused && !has_rules() && !has_git_config() {
             Some(Skip::Unreadable)
         } else {
             let is_unknown =

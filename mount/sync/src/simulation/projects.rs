@@ -28,6 +28,29 @@ fn the_marker_follows_a_project_into_a_share() {
 }
 
 #[test]
+fn a_corrected_git_configuration_reaches_a_paused_repository() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("cd work; touch .kfsignore-git; {PROJECT}; git init -q --template= app"));
+        laptop.sync().await;
+        let mut other = laptop.other_device(User::Alice);
+        laptop.switch(&mut other);
+        laptop.sync().await;
+        laptop.sh("cd work/app; echo '[broken' >>.git/config; echo secret >env; echo waiting >new");
+        laptop.sync().await;
+        assert!(!laptop.server().await.contains("waiting"));
+        laptop.switch(&mut other);
+        laptop.sync().await;
+        laptop.sh("sed -i /broken/d work/app/.git/config");
+        laptop.sync().await;
+        laptop.switch(&mut other);
+        laptop.sync().await;
+        laptop.sync().await;
+        let stored = laptop.server().await;
+        assert!(stored.contains("waiting") && !stored.contains("secret"), "{stored}");
+    });
+}
+
+#[test]
 fn a_repository_keeps_its_rules_in_a_folder_without_a_marker() {
     for keeps_running in [false, true] {
         Laptop::test(async |laptop| {
