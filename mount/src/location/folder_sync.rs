@@ -40,7 +40,7 @@ impl FolderSync {
     /// Like [`Self::before_reading`], but fails unless the server lacks only what sync leaves out on purpose.
     pub async fn before_snapshot(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
         match self.wait(paths, reporter).await? {
-            lag @ (None | Some(Lag::Omitted { .. })) => self.warn(lag, reporter),
+            lag @ (None | Some(Lag::Omitted { .. } | Lag::Unknown)) => self.warn(lag, reporter),
             Some(lag) => bail!("no snapshot was created, because it would lack changes: {}", lag.describe(&self.dir)),
         }
         Ok(())

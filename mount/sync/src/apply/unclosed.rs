@@ -30,7 +30,8 @@ impl Executor<'_> {
     pub(super) fn await_local_close(&self, path: &RelPath, item: &Item) -> Result<()> {
         let replaces = item.both().is_some_and(|now| now.local.kind == FileKind::File && now.remote.size > 0);
         // A journal waits for its database instead, so that both arrive together.
-        if !replaces || database_of(path).is_some() || !disk::is_open_for_writing(&self.disk.join(path)) {
+        let is_journal = database_of(path).is_some_and(|database| self.disk.join(&database).exists());
+        if !replaces || is_journal || !disk::is_open_for_writing(&self.disk.join(path)) {
             return Ok(());
         }
         let mut overwrites = self.overwrites.0.borrow_mut();

@@ -12,7 +12,7 @@ pub fn merge_stashes(local: &[u8], remote: &[u8]) -> Vec<u8> {
     let top = lines(remote).next_back().map(without_old_id);
     let mut entries = Vec::from_iter(union(local, remote).into_iter().map(without_old_id));
     entries.sort_by_key(|entry| Some(*entry) == top);
-    let null_id = vec![b'0'; field(remote, 0).len()];
+    let null_id = vec![b'0'; entries.first().map_or(0, |entry| field(entry, 1).len())];
     let old_ids = std::iter::once(&null_id[..]).chain(entries.iter().map(|entry| field(entry, 1)));
     old_ids.zip(&entries).flat_map(|(old_id, entry)| [old_id, *entry].concat()).collect()
 }
@@ -38,4 +38,13 @@ fn without_old_id(line: &[u8]) -> &[u8] {
 
 fn field(line: &[u8], number: usize) -> &[u8] {
     line.split(|byte| *byte == b' ').nth(number).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_empty_remote_list_leaves_the_stashes_as_they_are() {
+        let local = b"0000 1111 anna\tone\n1111 2222 anna\ttwo\n";
+        assert_eq!(super::merge_stashes(local, b""), local);
+    }
 }
