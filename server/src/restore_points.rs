@@ -95,11 +95,6 @@ impl Scheduler {
         })
     }
 
-    /// The number of points in the bucket, if it answers.
-    pub fn stored_points(&self) -> Option<usize> {
-        Listing::read(&self.bucket).ok().map(|listing| listing.points.len())
-    }
-
     /// Starts the scheduler's thread, which does not delay the server's exit. The next run deletes an unfinished point.
     pub fn start(self, server: StateAccess) -> Result<()> {
         std::thread::Builder::new().name("kfs-points".into()).spawn(move || self.run(&server))?;

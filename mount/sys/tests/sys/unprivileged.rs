@@ -10,7 +10,7 @@ use crate::attaching::entry_at;
 use crate::filesystem::HELLO;
 use crate::roles::role;
 use crate::runner::Needs::RealRoot;
-use crate::runner::{Test, eventually, mount, subdir};
+use crate::runner::{Test, mount, subdir};
 
 pub const TESTS: &[Test] = &[
     ("unprivileged::mounts_and_unmounts_through_fusermount3", RealRoot, mounts_and_unmounts),
