@@ -39,6 +39,8 @@ pub struct Queue {
     pub requests: BTreeSet<Request>,
     /// The `kfs flush` commands that wait for a full scan.
     pub flushes: Waiters,
+    /// Another command, such as `kfs snapshot create`, has begun to wait.
+    pub has_new_waiter: bool,
     pub feed: FeedEvents,
     quiet_at: Option<Instant>,
 }

@@ -199,7 +199,7 @@ impl<'a> Syncer<'a> {
         due.is_none() && self.transfers.is_empty() && self.monitor.events.is_empty()
     }
 
-    /// Like [`Syncer::is_settled`], but disregards what others have appended since the flush began.
+    /// Like [`Syncer::is_settled`], but disregards a busy file once it is synced as of the start of the flush.
     fn is_flushed(&self) -> bool {
         let (queue, transfers) = (self.monitor.events.queue(), self.transfers.paths());
         let mut busy = queue.scope.paths().chain(&transfers).chain(self.retries.unreported());
@@ -332,8 +332,10 @@ impl<'a> Syncer<'a> {
 
     fn next_scope(&mut self) -> Scope {
         self.monitor.update(|report| report.state = Phase::Scanning);
-        let Queue { mut scope, requests, flushes, feed, .. } = std::mem::take(&mut *self.monitor.events.queue());
-        if self.flushes.is_empty() || !flushes.is_empty() {
+        let Queue { mut scope, requests, flushes, has_new_waiter, feed, .. } =
+            std::mem::take(&mut *self.monitor.events.queue());
+        let is_awaited = !self.flushes.is_empty() || self.monitor.commands.has_waiters();
+        if !is_awaited || !flushes.is_empty() || has_new_waiter {
             self.growing = Growing::default();
         }
         self.flushes.add(flushes);

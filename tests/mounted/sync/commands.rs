@@ -181,6 +181,24 @@ fn flushes_and_a_sync_can_start_together() {
 }
 
 #[test]
+fn a_busy_log_delays_no_flush_or_snapshot() {
+    let user = User::add(shared(), "agree-busy");
+    user.sh("mkdir a; echo start >a/log");
+    user.pair(&["a"]);
+    let _syncer = user.keep_syncing("a");
+    let mut log = fs::File::options().append(true).open(user.home.join("a/log")).unwrap();
+    let script = "echo flushed >>log; kfs flush . --timeout 60s; kfs cat /s/log | grep -c flushed
+        echo kept >>log; kfs snapshot create busy; kfs cat --at busy /s/log | grep -c kept";
+    std::thread::scope(|scope| {
+        let commands = scope.spawn(|| user.in_folder(script));
+        while !commands.is_finished() {
+            log.write_all(b"appended\n").unwrap();
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+    });
+}
+
+#[test]
 fn a_flush_does_not_wait_for_a_remote_file_that_keeps_growing() {
     let user = User::add(shared(), "agree-growing");
     user.sh("mkdir a; head -c 2M /dev/urandom >a/log");

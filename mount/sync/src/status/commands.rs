@@ -3,6 +3,7 @@
 //! Sync answers a waiting command once it has scanned the paths again and has no work left there. Work elsewhere in the
 //! folder does not count.
 
+use super::growing::Growing;
 use super::lag::{Lag, overlaps};
 use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, send};
 use crate::events::is_waiting;
@@ -48,6 +49,7 @@ pub struct Commands {
 pub struct Backlog<'a> {
     pub busy: Vec<RelPath>,
     pub held: &'a Paths,
+    pub growing: &'a Growing,
 }
 
 /// Waits until the sync of `dir` has caught up with these relative paths, or returns why it has not.
@@ -101,6 +103,10 @@ impl Answer {
 }
 
 impl Commands {
+    pub fn has_waiters(&self) -> bool {
+        !lock(&self.waiters).is_empty()
+    }
+
     pub fn take_answers(&self) -> BTreeMap<RelPath, Decision> {
         std::mem::take(&mut lock(&self.answers))
     }
@@ -109,13 +115,14 @@ impl Commands {
 impl Monitor {
     /// Runs between rounds, when the report is current.
     pub(crate) fn answer_waiters<'a>(&self, backlog: impl FnOnce() -> Backlog<'a>) {
-        if lock(&self.commands.waiters).is_empty() {
+        if !self.commands.has_waiters() {
             return;
         }
-        let (Backlog { busy, held }, report) = (backlog(), self.update(|report| report.clone()));
+        let (Backlog { busy, held, growing }, report) = (backlog(), self.update(|report| report.clone()));
         let queue = self.events.queue();
         lock(&self.commands.waiters).retain_mut(|(stream, paths)| {
-            if !queue.requests.is_empty() || queue.scope.paths().chain(&busy).any(|path| overlaps(path, paths)) {
+            let mut changed = queue.scope.paths().chain(&busy).filter(|path| !growing.has_caught_up(path));
+            if !queue.requests.is_empty() || queue.has_new_waiter || changed.any(|path| overlaps(path, paths)) {
                 return is_waiting(stream);
             }
             let _ = reply(stream, Lag::of_idle(paths, held, &report));
@@ -142,6 +149,7 @@ pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()
                     // The feed may not have reported the command's changes yet.
                     queue.feed.add_change(path.clone());
                 }
+                queue.has_new_waiter = true;
                 let mut waiters = lock(&monitor.commands.waiters);
                 waiters.retain_mut(|(stream, _)| is_waiting(stream));
                 waiters.push((stream, paths));

@@ -16,7 +16,7 @@ impl Syncer<'_> {
             let dependent =
                 self.dependencies.paths().chain(self.survey.unfinished.pending()).filter(|_| !transfers.is_empty());
             let waiting = guard.unconfirmed().chain(self.retries.unreported()).chain(dependent);
-            Backlog { busy: waiting.chain(&transfers).cloned().collect(), held: guard.held() }
+            Backlog { busy: waiting.chain(&transfers).cloned().collect(), held: guard.held(), growing: &self.growing }
         });
     }
 }
