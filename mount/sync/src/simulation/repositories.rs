@@ -348,6 +348,28 @@ fn on_own_machine(script: &str) -> String {
 }
 
 /// Returns a second machine. Both have a repository with the branches `main` and `old`, and the remote `origin`.
+#[test]
+fn a_branch_that_moves_below_its_name_stays_gone_after_a_gc_elsewhere() {
+    Laptop::test(async |laptop| {
+        let mut other = clone_repository(laptop).await;
+        laptop.sh("cd app; git branch feat; git gc -q");
+        for _ in 0..2 {
+            laptop.sync().await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh("cd app; git branch -m feat feat/x");
+        laptop.sync().await;
+        laptop.switch(&mut other);
+        laptop.sh("cd app; git branch new; git gc -q");
+        for _ in 0..2 {
+            sync_quietly(laptop, false).await;
+            let branches = laptop.sh("cd app; git branch --format='%(refname:short)'");
+            assert_eq!(branches, "feat/x\nmain\nnew\nold\n");
+            laptop.switch(&mut other);
+        }
+    });
+}
+
 async fn clone_repository(laptop: &mut Laptop) -> Device {
     laptop.sh(START);
     laptop.sh(&format!(

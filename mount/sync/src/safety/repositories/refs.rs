@@ -194,7 +194,8 @@ impl Merge<'_> {
         let log = self.view.items.get(&self.log_of(name)).filter(|_| self.base_side.is_none());
         let reference = self.packed[self.base_side.unwrap_or(side.other())].get(name);
         self.packed[side].get(name) == reference
-            || reference.is_none() && log.is_some_and(|log| log.is_unchanged(side) && log.now[side.other()].is_none())
+            || reference.is_none()
+                && log.is_some_and(|log| log.is_unchanged(side) && loose(log, side.other()).is_none())
     }
 
     /// Whether the reflogs show that the ref has moved on from the side's entry.
