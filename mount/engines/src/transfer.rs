@@ -152,6 +152,11 @@ impl Options<'_> {
         self.filter.is_none_or(|filter| filter.picks(top, path, size, mtime))
     }
 
+    /// `--update` needs the sources' times, or its next run would take a copy for a later edit.
+    fn keeps_mtimes(&self) -> bool {
+        self.preserve || self.update
+    }
+
     /// The mode that `-p` gives an existing target, if that differs from `old`.
     ///
     /// Only `--delete` makes the target an exact copy, which may open it to more users. It never does that to a top

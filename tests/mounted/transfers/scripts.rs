@@ -53,6 +53,11 @@ fn a_mirror_of_a_much_smaller_unrelated_source_deletes_nothing() {
 }
 
 #[test]
+fn update_tells_its_own_copies_from_edits() {
+    follow("update_times");
+}
+
+#[test]
 fn a_mirror_carries_a_later_chmod() {
     follow("modes");
 }

@@ -468,6 +468,31 @@ test_nightly() {
     night
 }
 
+test_update_times() {
+    files one/index two/index
+    touch -d '2 days ago' one/index
+    touch -d yesterday two/index
+    for release in one two; do k put -rTu $release /$release; done
+    # A file that was written before the last upload is still the newer one.
+    echo prepared >next
+    k get -rTu /one copy
+    mv next one/index
+    k put -rTu one /one
+    k get -rTu /one copy
+    cmp one/index copy/index
+    # A mirror follows a swap to an older release.
+    k mv /one /previous
+    k mv /two /one
+    k get -rTu --delete /one copy
+    cmp two/index copy/index
+    # A later change of the source's mode is no reason to replace an edit.
+    echo edited >copy/index
+    chmod 600 two/index
+    k put -rTup --delete two /one
+    exits 1 k get -rTu --delete /one copy
+    same "$(cat copy/index)" edited
+}
+
 test_wrong_source() {
     files one/dump two/{a,b} many/{1..20} stray/.keep other/x{1..10}
     mkdir empty

@@ -288,12 +288,13 @@ impl<'a> Get<'a> {
             },
         };
         let mode = existing.filter(|_| link.is_none()).and_then(|old| carried_mode(options, source, old));
-        // A mirror also delivers a file that was uploaded or renamed with an old mtime since the last run.
-        let changed = if options.delete { attr.mtime.max(attr.ctime) } else { attr.mtime };
-        let is_edited = existing.is_some_and(|meta| mtime_of(meta) > changed);
+        // A mirror also rolls back its own untouched copies.
+        let is_edited = is_newer && existing.is_some_and(|meta| !(options.delete && is_untouched_copy(meta)));
         if is_equal {
             options.skip(attr.size, bar);
-            self.keep_mtime(target, attr)?;
+            if options.preserve {
+                self.keep_mtime(target, attr)?;
+            }
         } else if options.dry_run {
             options.count(target, found.is_some(), attr.size);
         } else if options.update && is_edited && if_newer == IfNewer::Postpone {
@@ -387,11 +388,16 @@ impl<'a> Get<'a> {
     }
 
     fn keep_mtime(&self, path: &Path, attr: &Attr) -> io::Result<()> {
-        if self.options.preserve && !self.options.dry_run {
+        if self.options.keeps_mtimes() && !self.options.dry_run {
             rustix::fs::utimensat(CWD, path, &only_mtime(attr.mtime), AtFlags::SYMLINK_NOFOLLOW)?;
         }
         Ok(())
     }
+}
+
+/// A copy has its source's earlier time, whereas an edit is no older than the file itself.
+fn is_untouched_copy(meta: &fs::Metadata) -> bool {
+    matches!((meta.modified(), meta.created()), (Ok(modified), Ok(created)) if modified < created)
 }
 
 /// Creates and lists a directory. The output is the item, unless it is skipped.

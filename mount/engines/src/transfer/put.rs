@@ -449,7 +449,8 @@ impl<'a> Put<'a> {
     }
 
     fn target_of(&self, (dir, name): &(Ino, Name), file: &Entry, old: Option<&Attr>) -> Result<Target> {
-        let mtime = (self.options.preserve && file.stream.is_none()).then(|| mtime_of(&file.meta));
+        let keeps_mtime = if file.meta.is_file() { self.options.keeps_mtimes() } else { self.options.preserve };
+        let mtime = (keeps_mtime && file.stream.is_none()).then(|| mtime_of(&file.meta));
         let carried = old.map(|old| self.carried_mode(file, old)).transpose()?.flatten();
         let (inherit, mode) = match carried {
             Some(mode) => (Inherit::AllButMode, mode),
