@@ -71,6 +71,10 @@ impl std::str::FromStr for Pattern {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> Result<Pattern> {
+        ensure!(
+            !["~/", "$HOME/", "${HOME}/", "../"].iter().any(|start| text.starts_with(start)),
+            "a pattern cannot start with ~, $HOME or ..; write the path below the source, or its absolute path"
+        );
         // rsync's `dir/***` is the directory with its contents.
         let path = text.strip_suffix("***").filter(|dir| dir.len() > 1 && dir.ends_with('/')).unwrap_or(text);
         let mut names = Vec::from_iter(path.split('/').filter(|name| !["", "."].contains(name)));
@@ -116,6 +120,27 @@ impl Pattern {
                 shown(&root.path)
             );
         }
+        Ok(())
+    }
+
+    /// Refuses a pattern that names a path in a mirror's target, which it would not protect.
+    pub(super) fn check_target(&self, sources: &[Root], target: &Root) -> Result<()> {
+        let names = if self.text.starts_with('/') { &target.absolute } else { &target.spelled };
+        let start = usize::from(self.parts.first().is_some_and(Part::is_any_names));
+        let is_spelled = |(part, name): (&Part, &Name)| matches!(part, Part::Name(text, _) if text.equals(name));
+        let names_target = self.parts[start..].split_at_checked(names.len()).is_some_and(|(head, rest)| {
+            !head.is_empty() && head.iter().zip(names).all(is_spelled) && !self.selects_all(rest)
+        });
+        let text = shown(&self.text);
+        ensure!(
+            !names_target
+                || self.text.starts_with(['.', '*'])
+                || sources.iter().any(|it| self.readings(it).count() > 1),
+            "the pattern {text} starts with the target {}, but patterns select sources; omit that start, or put {} \
+             before it if it lies below the source",
+            shown(&target.path),
+            if start == 0 { "." } else { "**/" }
+        );
         Ok(())
     }
 
@@ -305,8 +330,23 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_for_a_mirrors_target_is_refused() {
+        let check = |text: &str, source: &str, target: &str| {
+            let [source, target] = [source, target].map(|path| Root::remote(path.as_ref(), true, 1));
+            text.parse::<Pattern>().unwrap().check_target(&[source], &target).is_ok()
+        };
+        assert!(!check("/srv/copy/keep", "/docs", "/srv/copy") && !check("copy/keep", "/docs", "copy"));
+        for text in ["keep", "copy", "copy/*", "**/copy/keep", "./copy/keep", ""] {
+            assert!(check(text, "/docs", "copy"), "{text}");
+        }
+        assert!(check("/docs/keep", "docs", "/docs") && check("a/b", "docs", "/"));
+    }
+
+    #[test]
     fn a_pattern_that_could_miss_in_silence_is_refused() {
-        for text in ["*.{{pem|key}}", r"*.\d\d\d", r"[\w]", "[[:digit:]]*", "**.key", "{a/b,c}", "[z-a]*", "/***"] {
+        for text in
+            ["*.{{pem|key}}", r"*.\d\d\d", r"[\w]", "[[:digit:]]*", "**.key", "{a/b,c}", "[z-a]*", "/***", "~/.ssh"]
+        {
             assert!(text.parse::<Pattern>().is_err(), "{text}");
         }
         let check = |text: &str, source: &str| {

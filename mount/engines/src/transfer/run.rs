@@ -149,6 +149,11 @@ impl<'a> Run<'a> {
         if let Some(totals) = totals {
             totals.targets.borrow_mut().extend(sources.iter().map(|source| target_of(source.as_ref())));
         }
+        if let Some(filter) = self.options.filter.filter(|_| delete) {
+            let root = |path: &Path| Root::local(path, true, sources.len());
+            let roots = Vec::from_iter(sources.iter().map(|source| root(source.as_ref())));
+            filter.exclude.iter().try_for_each(|pattern| pattern.check_target(&roots, &root(to)))?;
+        }
         // In rsync, a final slash makes the target itself the copy. So has the first run, if it created the target.
         if let (Sources::Dir, TargetMode::Auto, Some(source)) = (kind, target, sources.first().map(AsRef::as_ref))
             && (delete && to.file_name().is_some() || (delete || update) && means_directory(source.as_os_str()))
