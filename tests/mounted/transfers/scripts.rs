@@ -58,6 +58,11 @@ fn update_tells_its_own_copies_from_edits() {
 }
 
 #[test]
+fn an_upload_to_a_missing_share_creates_no_private_directory() {
+    follow("missing_share");
+}
+
+#[test]
 fn a_mirror_carries_a_later_chmod() {
     follow("modes");
 }

@@ -493,6 +493,16 @@ test_update_times() {
     same "$(cat copy/index)" edited
 }
 
+test_missing_share() {
+    files site/index
+    fails 'no such' k put -rTu --delete site /Shared/alice/site
+    fails 'no such' k mkdir -p /Shared/alice/site
+    same "$(k ls /)" ''
+    # A directory of that name can still be made on purpose.
+    k mkdir /Shared
+    k put -rT site /Shared/own/site
+}
+
 test_wrong_source() {
     files one/dump two/{a,b} many/{1..20} stray/.keep other/x{1..10}
     mkdir empty

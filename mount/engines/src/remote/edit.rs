@@ -1,5 +1,6 @@
 //! Creates and renames entries by path, in whichever share holds them.
 
+use super::place::SHARED;
 use super::tree::Fetch;
 use super::{RemoteError, Tree, child, means_directory, names, no_directory};
 use kfs_sys::text::printable;
@@ -79,6 +80,11 @@ impl Tree {
         let (tree, found) = self.reach(path, &names, Fetch::Attributes).await?;
         if !found.is_in_directory() {
             return Err(not_a_directory(path));
+        }
+        // A real /Shared would hide the shares that arrive later, and take the files that are meant for them.
+        let is_in_home = tree.root == Ino::root(tree.root.namespace()) && !tree.root.namespace().is_share();
+        if is_in_home && found.missing == names.len() && names.len() > 1 && names[0].as_bytes() == SHARED.as_bytes() {
+            return Err(RemoteError::NotFound { path: printable(path.as_bytes()) });
         }
         Ok(MissingDirs { parent: found.ino(tree.root), tree, names: names.split_off(names.len() - found.missing) })
     }
