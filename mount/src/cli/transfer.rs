@@ -57,7 +57,8 @@ pub(super) struct GetArgs {
 pub(super) struct Flags {
     #[command(flatten)]
     pub copy: CopyFlags,
-    /// Skip files whose content equals the target's. Replacing a newer target needs consent; see --keep-newer.
+    /// Skip files whose content equals the target's. Copies keep their modification times. Replacing a newer
+    /// target needs consent; see --keep-newer.
     #[arg(short, long)]
     update: bool,
     /// Transfer at most RATE bytes of content per second, such as 500K or 2M.

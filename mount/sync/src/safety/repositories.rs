@@ -94,14 +94,15 @@ impl Repositories<'_> {
         let entries = dir.below(self.items).map(|(entry, _)| entry).filter(move |entry| entry.parent() == dir);
         let is_deleted =
             |path: RelPath| self.items.get(&path).is_some_and(|item| item.base.is_some() && item.now.remote.is_none());
-        entries.cloned().filter(move |entry| {
+        let kept = entries.filter(move |entry| {
             let is_pruned = WORK_TREE_FILES.iter().any(|name| is_deleted(entry.join(name.as_bytes())));
             let link = || git::work_tree_link(&self.disk.join(entry));
             // In the folder, all machines have the work tree, and any may remove or move it.
             (is_pruned || self.is_replaced(entry))
                 && link()
                     .is_some_and(|link| git::inside(self.disk, &link).is_none_or(|it| is_pruned && !is_deleted(it)))
-        })
+        });
+        kept.cloned()
     }
 
     /// If another machine has given the entry's name to a work tree of its own, makes that a conflict.
