@@ -171,12 +171,14 @@ fn a_scripted_reset_renews_only_the_named_shares() {
 
     let typo = reset(&["--share", "/Shared/scriptgiver/typo"]).run().unwrap();
     assert!(typo.code() == 1 && typo.stderr.contains("was not reset"), "{typo:?}");
+    let unanswered = reset(&[]).run().unwrap();
+    assert!(unanswered.code() == 1 && unanswered.stderr.contains("add --yes"), "{unanswered:?}");
     assert!(opens("one"));
     for (args, expected) in [
         (&["--share", "/Shared/scriptgiver/one"][..], [true, false]),
         (&["--share", &key], [false, true]),
         (&["--no-shares"], [false, false]),
-        (&[], [true, true]),
+        (&["--yes"], [true, true]),
     ] {
         let listed = reset(args).finish().unwrap().stderr;
         assert!(listed.lines().any(|line| line.contains("/two") && line.ends_with(&key)), "{listed}");
