@@ -18,7 +18,7 @@ use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use kfs_fs::{Fs, FsConfig};
 use kfs_routing::Volumes;
 use kfs_sys::attach::{self, AttachError};
-use kfs_sys::options::{ExtraOptions, MountOptions, UMOUNT_TIMEOUT_DEFAULT};
+use kfs_sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::Supervisor;
 use proto::log::Log;
@@ -69,8 +69,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         data_dir.display()
     );
     let data = DataDir::open(data_dir)?;
-    let options = MountOptions::default();
-    let extra = ExtraOptions { share_dirs: args.share_dirs, ..ExtraOptions::default() };
+    let options = MountOptions { share_dirs: args.share_dirs, ..MountOptions::default() };
     let dir = prepare(&dir, &options)?;
     if !data.server().join("server.toml").exists() {
         server::data::init(&data.server(), &data.recovery_key())?;
@@ -98,7 +97,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
                 guest: guest.user.clone(),
             };
             shell.write_files()?;
-            let fs = open(&data, &brokers, credential, &options, &extra).await?;
+            let fs = open(&data, &brokers, credential, &options).await?;
             let journals = fs.client().journal_config().cloned();
             anyhow::Ok((shell, Volumes::start(fs, journals).await))
         };
@@ -109,8 +108,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         };
         let source = OsString::from(shell.source());
         let services = MountServices { volumes, notify: None, takeover: Default::default() };
-        let mounted =
-            Mounted::start_with(services, &source, &dir, &options, &extra, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
+        let mounted = Mounted::start(services, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // A closed stdout must not stop the mount.
         let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
         let report = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
@@ -207,7 +205,6 @@ async fn open(
     brokers: &str,
     credential: DeviceCredential,
     options: &MountOptions,
-    extra: &ExtraOptions,
 ) -> anyhow::Result<Fs> {
     let config = ClientConfig {
         log: connect(brokers)?,
@@ -223,7 +220,7 @@ async fn open(
     let client = Client::connect(config).await?;
     let relatime = !options.noatime && !options.is_read_only();
     let merge_from = (!options.is_read_only()).then(Default::default);
-    let fs_config = FsConfig { relatime, merge_from, ..owners::config(options, extra, client.owner_ids()) };
+    let fs_config = FsConfig { relatime, merge_from, ..owners::config(options, client.owner_ids()) };
     let wait_limit = client.patience();
     Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await.inspect(Fs::enable_bursts)?)
 }

@@ -7,8 +7,7 @@
 //! `examples/drop_folder.rs` processes the files that arrive in a folder, and resumes after a restart.
 //!
 //! The package is `kfs-mount`. Its default feature `jemalloc` sets the global allocator and replaces `malloc`. To keep
-//! your own, set `default-features = false` on every kfs package that you depend on. The features `kerberos` and
-//! `oidc` add those Kafka logins.
+//! your own, set `default-features = false`. The features `kerberos` and `oidc` add those Kafka logins.
 //!
 //! # Working on this crate
 //!
@@ -26,10 +25,9 @@
 //! 2. `program.rs`: how a mount starts.
 //! 3. `fuse.rs`: how a kernel call reaches the filesystem.
 
-#[doc(hidden)]
-pub mod cli;
-#[doc(hidden)]
-pub mod dev;
+mod cli;
+mod dev;
+// Public for tests and benchmarks.
 #[doc(hidden)]
 pub mod fuse;
 mod library;
@@ -38,10 +36,8 @@ mod location;
 mod metrics;
 mod mounted;
 mod notify;
-#[doc(hidden)]
-pub mod program;
+mod program;
 mod recovery;
-mod released;
 mod warm;
 
 #[doc(inline)]
@@ -50,8 +46,6 @@ pub use library::{
     DirEntry, Error, ErrorKind, Event, File, Kfs, Metadata, Reader, Result, Version, View, Watcher, Writer,
 };
 pub use proto::message::{Author, ChangeKind, FeedCursor, FileKind};
-#[doc(hidden)]
-pub use released::*;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -59,6 +53,7 @@ use std::process::ExitCode;
 
 /// Runs `kfs`, `kfs-mount`, or the helper for mount(8) or umount(8), depending on the program's name. Both binaries
 /// call this function, so a link with another name provides any of these programs.
+#[doc(hidden)]
 pub fn main() -> ExitCode {
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
     unsafe { proto::config::ticket_cache::enable() };

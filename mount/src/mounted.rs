@@ -34,7 +34,7 @@ use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
 use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
 use kfs_sys::detach::{DetachError, DetachMode, Detached, detach};
 use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
-use kfs_sys::options::{ExtraOptions, MountOptions, Source};
+use kfs_sys::options::{MountOptions, Source};
 use kfs_sys::signals::{Signals, Stop};
 use kfs_sys::supervisor::Supervisor;
 use kfs_sys::users_of::{SCAN_TIMEOUT, users_of};
@@ -97,16 +97,15 @@ pub enum MountExit {
 
 impl Mounted {
     /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
-    pub(crate) fn start_with(
+    pub(crate) fn start(
         MountServices { volumes, notify, takeover }: MountServices,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
-        extra: &ExtraOptions,
         umount_timeout: Duration,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Mounted> {
-        if extra.offline_reads {
+        if options.offline_reads {
             volumes.root().enable_offline_reads();
         }
         volumes.root().ask_statfs_ahead();
@@ -114,7 +113,7 @@ impl Mounted {
         if !options.is_read_only() {
             volumes.root().guard_saves();
         }
-        let (attached, exposed) = attach::attach_over(source, dir, options, &extra.labels, takeover.old.as_ref())?;
+        let (attached, exposed) = attach::attach_over(source, dir, options, takeover.old.as_ref())?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
             // The caller reports the original error. If the detach fails too, the next mount replaces this one.
@@ -122,7 +121,7 @@ impl Mounted {
             error
         };
         supervisor.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
-        let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, extra)
+        let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, options)
             .context("cannot serve the mount")
             .map_err(undo)?;
         // Under `bwlimit`, do not raise the kernel's read-ahead: it would compete with reads that programs wait for.
@@ -144,21 +143,15 @@ impl Mounted {
         let strays = exposed.map(|below| Strays::new(below, takeover.strays_dir));
         let losses = LossFinder::start(volumes.clone(), identity.mountpoint(), remote_root(source), strays);
         let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, losses, session_end };
-        mounted.start_control_sockets(source, options, extra, joining);
+        mounted.start_control_sockets(source, options, joining);
         Ok(mounted)
     }
 
     /// Starts the control sockets, which check access themselves. If that fails, the mount works but commands cannot
     /// find it.
-    fn start_control_sockets(
-        &self,
-        source: &OsStr,
-        options: &MountOptions,
-        extra: &ExtraOptions,
-        serving: JoinHandle<()>,
-    ) {
+    fn start_control_sockets(&self, source: &OsStr, options: &MountOptions, serving: JoinHandle<()>) {
         let hello = Hello::new(&self.identity, source, self.budget.total());
-        let hello = Hello { options: extra.of_daemon(options), ..hello };
+        let hello = Hello { options: options.of_daemon(), ..hello };
         let controlled = Arc::new(Control {
             volumes: self.volumes.clone(),
             notify: self.notify.clone(),

@@ -29,7 +29,7 @@ use kfs_sys::control::waiting::{Note, WaitingMount};
 use kfs_sys::daemon::{Readiness, Side, daemonize};
 use kfs_sys::helper::{self, Helper, MountCall};
 use kfs_sys::mountinfo::MountIdentity;
-use kfs_sys::options::{ExtraOptions, MountOptions, Source, advice};
+use kfs_sys::options::{MountOptions, Source, advice};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::{Role, Supervisor};
 use kfs_sys::systemd::{self, Launcher};
@@ -83,7 +83,6 @@ struct MountRequest {
     source: OsString,
     dir: PathBuf,
     options: MountOptions,
-    extra: ExtraOptions,
     foreground: bool,
     verbose: bool,
     /// The running mount to replace.
@@ -119,15 +118,15 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };
-    let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
+    let mut options = MountOptions::default();
     for text in &args.options {
-        if let Err(error) = extra.add(&mut options, text, false) {
+        if let Err(error) = options.add(text, false) {
             proto::errln!("kfs-mount: {error}");
             return ExitCode::from(2);
         }
     }
     if options.remount {
-        return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, &extra, 1);
+        return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, 1);
     }
     let dir = args.dir.as_deref().unwrap_or(args.source.as_ref());
     let old = match args.replace.then(|| OldMount::find(dir)).transpose() {
@@ -135,13 +134,13 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         Err(error) => return report_exit("kfs-mount", Err(error), 1),
     };
     if let Some(old) = &old {
-        let combined = old.options(&extra.of_daemon(&options)).and_then(|(mut options, mut extra)| {
-            args.options.iter().try_for_each(|text| extra.add(&mut options, text, false))?;
+        let combined = old.options(&options.of_daemon()).and_then(|mut options| {
+            args.options.iter().try_for_each(|text| options.add(text, false))?;
             // The command must fail, not wait, while the new mount cannot log in.
             options.background = false;
-            Ok((options, extra))
+            Ok(options)
         });
-        (options, extra) = match combined {
+        options = match combined {
             Ok(combined) => combined,
             Err(error) => return report_exit("kfs-mount", Err(error), 1),
         };
@@ -158,7 +157,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         Some(dir) => Some((args.source, dir)),
         None if old.is_some() => old.as_ref().map(|old| (old.entry.source.clone(), args.source.into())),
         None if Source::parse(&args.source).is_ok() => None,
-        None => match saved_source(&options, &extra) {
+        None => match saved_source(&options) {
             Ok(source) => source.map(|source| (source, args.source.into())),
             Err(error) => return report_exit("kfs-mount", Err(error), 1),
         },
@@ -169,17 +168,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     };
     let (foreground, options) = (args.foreground, options.by_hand());
     run(
-        MountRequest {
-            name: "kfs-mount",
-            source,
-            dir,
-            options,
-            extra,
-            foreground,
-            verbose: false,
-            old,
-            failure_code: 1,
-        },
+        MountRequest { name: "kfs-mount", source, dir, options, foreground, verbose: false, old, failure_code: 1 },
         Launcher::Direct,
     )
 }
@@ -196,8 +185,8 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
 }
 
 /// The source for the login that `kfs login` saved, or else for a configuration with brokers and a credential.
-fn saved_source(options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Option<OsString>> {
-    let layer = Options { config: options.config.clone(), prefix: extra.prefix.clone(), ..Options::default() };
+fn saved_source(options: &MountOptions) -> anyhow::Result<Option<OsString>> {
+    let layer = Options { config: options.config.clone(), prefix: options.prefix.clone(), ..Options::default() };
     let source = match SavedLogin::source(&layer)? {
         Some(source) => Some(source),
         None => Config::load(&layer).map(|config| config.credential.and(config.brokers))?,
@@ -213,8 +202,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
         // SAFETY: this is the only thread so far.
         unsafe { std::env::set_var("HOME", home) };
     }
-    let mut extra = ExtraOptions::default();
-    let call = match helper::parse_mount_with(args, Some(&mut extra)) {
+    let call = match helper::parse_mount(args) {
         Ok(call) => call,
         Err(error) => {
             proto::errln!("mount.kfs: {error}");
@@ -234,7 +222,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
     if options.remount {
         return match fake {
             true => ExitCode::SUCCESS,
-            false => remount("mount.kfs", &dir, &options.by_mount8(), &extra, helper::FAILED),
+            false => remount("mount.kfs", &dir, &options.by_mount8(), helper::FAILED),
         };
     }
     if fake {
@@ -254,7 +242,6 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
             source,
             dir,
             options,
-            extra,
             foreground: false,
             verbose,
             old: None,
@@ -281,9 +268,9 @@ fn umount_helper(args: &[OsString]) -> ExitCode {
     report_exit("umount.fuse.kfs", done, helper::FAILED)
 }
 
-fn remount(name: &str, dir: &Path, options: &MountOptions, extra: &ExtraOptions, failure_code: u8) -> ExitCode {
+fn remount(name: &str, dir: &Path, options: &MountOptions, failure_code: u8) -> ExitCode {
     let done = helper::remount(dir, options);
-    let unchanged = if done.is_ok() { helper::unchanged_with(dir, options, extra) } else { Vec::new() };
+    let unchanged = if done.is_ok() { helper::unchanged(dir, options) } else { Vec::new() };
     if !unchanged.is_empty() {
         proto::errln!("{name}: a remount does not change {}; for that, unmount and mount again", unchanged.join(", "));
     }
@@ -337,7 +324,7 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
     let mut layer = Options {
         config: call.options.config.clone(),
         brokers: Some(source.brokers.join(",")),
-        prefix: call.extra.prefix.clone(),
+        prefix: call.options.prefix.clone(),
         user: source.user.clone(),
         password_file: call.options.password_file.clone(),
         credential: call.options.credential.clone(),
@@ -382,7 +369,7 @@ fn prepare(call: &MountRequest) -> anyhow::Result<PreparedMount> {
         journals,
         dead: None,
         strays_dir,
-        at: call.extra.at.clone().map(Moment::from),
+        at: call.options.at.clone().map(Moment::from),
     })
 }
 
@@ -392,7 +379,7 @@ fn disk_cache_config(config: &Config) -> Option<DiskCacheConfig> {
 }
 
 fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
-    if call.extra.at.is_some() {
+    if call.options.at.is_some() {
         // This overrides `rw`, which mount(8) passes by default.
         (call.options.read_only, call.options.journal_bytes) = (Some(true), Some(0));
     }
@@ -402,7 +389,7 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
         Err(error)
             if triggers_automount
                 && matches!(error.downcast_ref(), Some(attach::AttachError::AlreadyMounted { .. }))
-                && automount::has_mounted(&call.source, &call.dir, &call.options, &call.extra) =>
+                && automount::has_mounted(&call.source, &call.dir, &call.options) =>
         {
             return ExitCode::SUCCESS;
         }
@@ -502,7 +489,7 @@ fn serve(
                 Some(old) if old.has_metrics_on(address) => Ok(MountMetrics::serve_when_free(address)),
                 _ => MountMetrics::serve(address),
             };
-            let metrics = call.extra.metrics.map(serve_metrics).transpose()?;
+            let metrics = call.options.metrics.map(serve_metrics).transpose()?;
             let (fs, has_waited) = tokio::select! {
                 opened = open_with_retries(call, &prepared, &mut readiness) => opened?,
                 _ = signals.next() => anyhow::bail!("interrupted"),
@@ -524,8 +511,8 @@ fn serve(
                 metrics.attach(&volumes);
             }
             // A mount of the past has no changes to report.
-            let notify = match call.extra.notify && prepared.at.is_none() {
-                true => Some(Notifier::start(volumes.clone(), call.extra.share_dirs).await?),
+            let notify = match call.options.notify && prepared.at.is_none() {
+                true => Some(Notifier::start(volumes.clone(), call.options.share_dirs).await?),
                 false => None,
             };
             let takeover = Takeover {
@@ -548,8 +535,7 @@ fn serve(
                     ));
                 }
             }
-            let mounted =
-                Mounted::start_with(services, source, dir, &options, &call.extra, umount_timeout, &mut supervisor)?;
+            let mounted = Mounted::start(services, source, dir, &options, umount_timeout, &mut supervisor)?;
             tokio::spawn(replay_periodically(client, prepared.recovery_login()));
             Ok((mounted, signals))
         };
@@ -593,7 +579,7 @@ async fn open_with_retries(
     let (mut has_waited, mut last, mut note) = (false, String::new(), None);
     loop {
         prepared.ensure_still_wanted()?;
-        let error = match open(prepared, &call.options, &call.extra).await {
+        let error = match open(prepared, &call.options).await {
             Err(error) if call.options.background && is_transient(&error, has_waited || prepared.dead.is_some()) => {
                 error
             }
@@ -646,7 +632,7 @@ fn is_transient(error: &anyhow::Error, is_retry: bool) -> bool {
 }
 
 /// Logs in and opens the remote directory to mount.
-async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
+async fn open(prepared: &PreparedMount, options: &MountOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
     let client = Client::connect_with_state(client_config, prepared.journals.clone())
@@ -673,14 +659,14 @@ async fn open(prepared: &PreparedMount, options: &MountOptions, extra: &ExtraOpt
         kfs_routing::close(&client).await;
         return Err(error);
     }
-    client.set_bwlimit(extra.bwlimit.bytes_per_second());
+    client.set_bwlimit(options.bwlimit.bytes_per_second());
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
         merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
         tier: disk_cache_config(config).map(|cache| DiskCache::start(&cache)).transpose()?.map(Arc::new),
-        ..owners::config(options, extra, client.owner_ids())
+        ..owners::config(options, client.owner_ids())
     };
     let fs_config =
         if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };

@@ -1,13 +1,13 @@
 //! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
+use kfs_client::WaitLimit;
 use kfs_cluster::{CALLER, TestCluster, wait_limit};
-use mount::client::WaitLimit;
-use mount::fs::{Fs, NewNode, ROOT, SetAttr};
+use kfs_fs::{Fs, NewNode, ROOT, SetAttr};
+use kfs_sys::attach::attach;
+use kfs_sys::detach::{DetachMode, detach};
+use kfs_sys::mountinfo::MountIdentity;
+use kfs_sys::options::MountOptions;
 use mount::fuse::{Serving, serve};
-use mount::sys::attach::attach;
-use mount::sys::detach::{DetachMode, detach};
-use mount::sys::mountinfo::MountIdentity;
-use mount::sys::options::MountOptions;
 use proto::Ino;
 use proto::log::Topic;
 use proto::message::{FileKind, Lease};

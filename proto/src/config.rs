@@ -6,12 +6,10 @@
 //! line and key.
 
 mod file;
-#[doc(hidden)]
 pub mod invitation;
 mod java;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod ticket_cache;
 mod value;
 
@@ -21,23 +19,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-#[doc(hidden)]
 pub use file::kafka_table;
 pub use value::{check_brokers, check_prefix, check_user, parse_duration, parse_size};
 
 /// The file for everyone on the machine.
 pub const SYSTEM_FILE: &str = "/etc/kfs/config.toml";
 
-/// The property that carries `metrics` of `[server]`, because a new public field would break users of [`ServerOptions`].
-const SERVER_METRICS: &str = "kfs.server.metrics";
-
 /// The ends of the Kafka properties whose value is a secret.
-#[doc(hidden)]
 pub const SECRET_PROPERTIES: [&str; 4] = ["password", "passphrase", "secret", "key.pem"];
 
 /// The settings from one source: a file, the environment or the command line.
@@ -60,6 +54,7 @@ pub struct Options {
 pub struct ServerOptions {
     pub data: Option<PathBuf>,
     pub key_file: Option<PathBuf>,
+    pub metrics: Option<SocketAddr>,
 }
 
 /// The table `[mount]`.
@@ -110,6 +105,8 @@ pub struct ServerConfig {
     pub data: Option<PathBuf>,
     /// The cluster key, if it is not in the data directory.
     pub key_file: Option<PathBuf>,
+    /// Where the server serves metrics.
+    pub metrics: Option<SocketAddr>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -204,14 +201,12 @@ impl Config {
     }
 
     /// Opens the connections for an upload of this size during the login.
-    #[doc(hidden)]
     pub fn for_upload(mut self, bytes: u64) -> Self {
         self.kafka.0.insert(properties::UPLOAD_BYTES.to_owned(), bytes.to_string());
         self
     }
 
     /// Takes the TLS and SASL settings from `file` alone. Its other Kafka properties are defaults.
-    #[doc(hidden)]
     pub fn with_kafka_login(mut self, file: &Path) -> Result<Self, ConfigError> {
         self.replace_kafka_login(file::read(file)?.kafka);
         self.files.push(file.to_owned());
@@ -226,17 +221,11 @@ impl Config {
     }
 
     /// A doctor's warning for each file of which [`exposes_secret`] holds.
-    #[doc(hidden)]
     pub fn report_exposed_files(&self, report: &mut crate::print::report::Report) {
         for file in self.files.iter().filter(|file| exposes_secret(file)) {
             let problem = format!("other users can read the Kafka password in {file:?}");
             report.warning("config", problem, "run `chmod o-r` on that file");
         }
-    }
-
-    /// Where the server serves metrics.
-    pub fn server_metrics(&self) -> Option<std::net::SocketAddr> {
-        self.kafka.0.get(SERVER_METRICS)?.parse().ok()
     }
 
     /// The settings for connecting to Kafka.
@@ -253,19 +242,16 @@ impl Config {
 }
 
 /// Whether this configuration file has a Kafka password or key, and every local user may read it.
-#[doc(hidden)]
 pub fn exposes_secret(file: &Path) -> bool {
     let is_secret = |key: &String| SECRET_PROPERTIES.iter().any(|end| key.ends_with(end));
     is_world_readable(file) && file::read(file).is_ok_and(|options| options.kafka.0.keys().any(is_secret))
 }
 
-#[doc(hidden)]
 pub fn is_world_readable(file: &Path) -> bool {
     file.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o004 != 0)
 }
 
 /// Lets Kafka clients follow the credentials in configuration files. A process that inherits its settings calls this.
-#[doc(hidden)]
 pub fn enable_reloading() {
     let _ = CONFIG_READER.set(|files| {
         let options = reread(files).map_err(|error| error.to_string())?;
@@ -328,9 +314,10 @@ impl Options {
         take(&mut self.password_file, password_file);
         take(&mut self.credential, credential);
         self.kafka.0.extend(kafka.0);
-        let ServerOptions { data, key_file } = server;
+        let ServerOptions { data, key_file, metrics } = server;
         take(&mut self.server.data, data);
         take(&mut self.server.key_file, key_file);
+        take(&mut self.server.metrics, metrics);
         let MountOptions { timeout, hard, cache, cache_dir, cache_dir_size, journal, umount_timeout } = mount;
         // An explicit timeout cancels `hard` from an earlier layer.
         if timeout.is_some() {
@@ -354,7 +341,11 @@ impl Options {
             password_file: self.password_file,
             credential: self.credential,
             kafka: self.kafka,
-            server: ServerConfig { data: self.server.data, key_file: self.server.key_file },
+            server: ServerConfig {
+                data: self.server.data,
+                key_file: self.server.key_file,
+                metrics: self.server.metrics,
+            },
             mount: MountConfig {
                 timeout: self.mount.timeout.unwrap_or(Duration::from_secs(30)),
                 hard: self.mount.hard.unwrap_or(false),

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// Asks which requests and chunks are on the server's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Query {
     /// Asks for an early checkpoint, unless this offset of `requests` and `chunks` are on disk already.
     pub checkpoint: Option<u64>,
@@ -23,7 +22,6 @@ pub struct Query {
 
 /// The reply to a [`Query`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Report {
     /// The first offset of `requests` that no checkpoint covers.
     pub checkpointed: u64,
@@ -40,7 +38,6 @@ pub struct Report {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ChunkState {
     /// On disk, or no longer referenced.
     Durable,
@@ -80,13 +77,11 @@ const PLAIN_MAGIC: &[u8] = b"kfs-client";
 const MAX_VERSION_BYTES: usize = 32;
 
 /// The payload of a renewal without a query.
-#[doc(hidden)]
 pub fn plain_renewal() -> Bytes {
     encode_renewal(PLAIN_MAGIC, None)
 }
 
 /// The version that a renewal's payload names. Clients before 0.1.4 name none.
-#[doc(hidden)]
 pub fn client_version(payload: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
     struct Renewal {

@@ -9,9 +9,6 @@ pub struct FairQueue<K, T> {
     queues: VecDeque<(K, VecDeque<T>)>,
 }
 
-#[doc(hidden)]
-pub use FairQueue as Turns;
-
 impl<K, T> Default for FairQueue<K, T> {
     fn default() -> FairQueue<K, T> {
         FairQueue { queues: VecDeque::new() }

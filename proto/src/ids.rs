@@ -3,10 +3,6 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-// Released names.
-#[doc(hidden)]
-pub use self::{NotificationNo as PushNo, RunId as IncarnationId};
-
 /// The generation of the log. It increases when the topics are recreated, truncated or rolled back, so that reused
 /// offsets stay distinct.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

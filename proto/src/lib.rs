@@ -23,7 +23,6 @@ pub mod config;
 pub mod consent;
 mod credential;
 pub mod durability;
-#[doc(hidden)]
 pub mod exit;
 pub mod fair_queue;
 pub mod frame;
@@ -35,9 +34,7 @@ pub mod log;
 pub mod login;
 pub mod memory;
 pub mod message;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
 pub mod mutex;
 mod numbered;
 pub mod planted;
@@ -46,7 +43,6 @@ pub mod random;
 pub mod seal;
 #[cfg(feature = "simulation")]
 pub mod simulation;
-#[doc(hidden)]
 pub mod small_file;
 pub mod task;
 pub mod text;
@@ -57,11 +53,4 @@ pub use ids::{
     Epoch, Ino, LogTime, Name, NameError, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId,
     Time,
 };
-#[doc(hidden)]
 pub use kfs_codec::msgpack;
-
-// Released names.
-#[doc(hidden)]
-pub use fair_queue as turns;
-#[doc(hidden)]
-pub use ids::{NotificationNo as PushNo, RunId as IncarnationId};

@@ -1,7 +1,6 @@
 //! The log interface: append, read and trim. [`kafka`] and [`memory`] implement it.
 
 pub mod altered;
-#[doc(hidden)]
 pub mod connection;
 mod consumer;
 pub mod embedded;
@@ -14,8 +13,6 @@ mod pause;
 mod tests;
 
 pub use consumer::{Consumer, Sink, SinkHandle};
-#[doc(hidden)]
-pub use consumer::{Consumer as Tail, SinkHandle as Handing};
 pub use layout::Layout;
 pub use pause::PauseHandle;
 
@@ -157,7 +154,6 @@ fn outage_summary(reason: &str) -> &'static str {
 
 /// Tells a slow or broken link to the brokers from a silent server.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct LinkStatus {
     /// The time since requests or replies were last held up on the way to or from Kafka.
     pub since_disruption: Option<std::time::Duration>,
@@ -200,7 +196,6 @@ pub trait Log: Send + Sync + 'static {
     fn prepare_read(&self, _topic: Topic) {}
 
     /// Announces that this much content will soon be appended to `chunks`, or read from `bulk`. Does not wait.
-    #[doc(hidden)]
     fn prepare_transfer(&self, _topic: Topic, _bytes: u64) {}
 
     /// Whether a client should connect for downloads before it needs one.

@@ -72,15 +72,6 @@ pub use upload::{
 };
 pub use view::{Cursor, View};
 
-// Released names.
-#[doc(hidden)]
-pub use self::{
-    AdminReply as AdminAnswer, BatchedChange as Then, DiskSpace as DiskRoom, Lease as Promise,
-    LoginReply as LoginAnswer, Notification as Push, NotificationBody as PushBody, PerResource as Each,
-    PinnedCheckpoint as Held, Reply as Answer, StateCopyPart as PullPiece, StateCopyReply as Pulled,
-    StateCopyRequest as Pull,
-};
-
 use crate::ids::{Ino, Position, RequestNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
 

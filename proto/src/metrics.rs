@@ -36,7 +36,6 @@ pub trait Source: Send + Sync + 'static {
 }
 
 /// A metric with one label, registered on first use.
-#[non_exhaustive]
 pub struct Family<T> {
     name: &'static str,
     label: &'static str,
@@ -87,7 +86,6 @@ impl Latency {
 }
 
 /// The current values of one scrape. A value that is unknown is left out.
-#[non_exhaustive]
 pub struct Scrape(Registry);
 
 impl Scrape {
@@ -126,7 +124,6 @@ impl Scrape {
         values.into_iter().for_each(|(label, value)| series.with_label_values(&[label]).set(value));
     }
 
-    #[doc(hidden)]
     pub fn user_gauges(&self, name: &str, help: &str, values: Vec<(&UserName, f64)>) {
         let series = register(&self.0, GaugeVec::new(Opts::new(name, help), &["user"]));
         values.into_iter().for_each(|(user, value)| series.with_label_values(&[user.as_str()]).set(value));
@@ -143,7 +140,6 @@ impl Scrape {
     }
 
     /// The space on several disks, each with the value of its label `disk`.
-    #[doc(hidden)]
     pub fn disks(&self, disks: &[(&'static str, PathBuf)]) {
         let disks =
             Vec::from_iter(disks.iter().filter_map(|(name, path)| Some((*name, rustix::fs::statvfs(path).ok()?))));

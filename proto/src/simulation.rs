@@ -84,9 +84,6 @@ pub enum Observation<'a> {
     Entered { time: Time, op: &'a Op, is_bound: bool, is_local: bool },
 }
 
-#[doc(hidden)]
-pub use Observation as Seen;
-
 type Observer = Box<dyn FnMut(&Observation<'_>)>;
 
 /// Sends all events to `observer` until the simulation of this thread ends.

@@ -7,7 +7,6 @@ use std::path::Path;
 
 /// What a power cut may leave.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Survives {
     /// Perhaps an empty file.
     Nothing,

@@ -7,14 +7,12 @@ mod accounts;
 mod backup;
 mod check;
 mod compact;
-#[doc(hidden)]
 pub mod devices;
 mod doctor;
 mod history;
 mod invite;
 mod layout;
 mod log;
-#[doc(hidden)]
 pub mod manuals;
 mod quota;
 mod rekey;
@@ -425,7 +423,7 @@ impl Cluster {
             brokers: self.brokers.clone(),
             prefix: self.prefix.clone(),
             kafka: Properties::default(),
-            server: ServerOptions { data: self.data.clone(), key_file: self.key_file.clone() },
+            server: ServerOptions { data: self.data.clone(), key_file: self.key_file.clone(), metrics: None },
             ..Options::default()
         };
         Ok(Config::load(&options)?)
@@ -442,7 +440,7 @@ impl Cluster {
     fn setting(&self) -> anyhow::Result<Setting> {
         let config = self.config()?;
         let kafka = self.kafka(&config)?;
-        let metrics_address = config.server_metrics();
+        let metrics_address = config.server.metrics;
         let Some(data) = config.server.data else {
             bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
         };
@@ -677,7 +675,6 @@ fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
 }
 
 /// A password from a file's first line, or asked for twice on the terminal.
-#[doc(hidden)]
 pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let password = match file {
         Some(file) => {

@@ -67,7 +67,6 @@ pub trait Databases: Send + Sync {
 
 /// A measurement of a disk.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Space {
     pub free_bytes: u64,
     pub total_bytes: u64,

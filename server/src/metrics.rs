@@ -12,7 +12,7 @@ use kfs_machine::Problem;
 use proto::log::Log;
 use proto::log::kafka::faults::{self, Fault};
 use proto::log::kafka::{KafkaSettings, incidents};
-use proto::message::{DiskRoom, ExpiryReason};
+use proto::message::{DiskSpace, ExpiryReason};
 use proto::metrics::{Counter, Endpoint, Scrape, Source};
 use proto::mutex::lock;
 use std::io;
@@ -82,7 +82,7 @@ impl ServerMetrics {
             }
             Some(_) if backlog.is_stalled() => Err(STALLED),
             Some(Progress { is_ready: false, .. }) => Err("starting"),
-            Some(Progress { disk: DiskRoom::Full, .. }) => {
+            Some(Progress { disk: DiskSpace::Full, .. }) => {
                 Err("the disk is full or has no free inodes; enlarge it or delete files")
             }
             Some(progress) => Ok(role_and_warning(progress)),

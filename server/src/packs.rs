@@ -68,13 +68,6 @@ use uploads::Uploads;
 
 pub use kfs_machine::limits::{PACK_BYTES, TAIL_BYTES};
 
-#[doc(hidden)]
-pub use CheckpointBoundary as Cut;
-#[doc(hidden)]
-pub use IngestPosition as Reached;
-#[doc(hidden)]
-pub use NeededChunks as Needed;
-
 /// A read that takes this long means a hung disk. One chunk is at most half a megabyte.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -34,17 +34,6 @@ use proto::{RunId, ServerId};
 use resignation::Resignation;
 use std::collections::{BTreeMap, VecDeque};
 
-#[doc(hidden)]
-pub use AppliedHeartbeat as Heard;
-#[doc(hidden)]
-pub use PollResult as Look;
-#[doc(hidden)]
-pub use ReplicaTiming as Rules;
-#[doc(hidden)]
-pub use RoleChange as Turn;
-#[doc(hidden)]
-pub use reply_buffer as unsaid;
-
 /// A poll may be this late. Any further delay is a pause of the process, and does not count towards timeouts.
 const MAX_POLL_DELAY_MS: u64 = 500;
 

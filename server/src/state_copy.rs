@@ -23,9 +23,6 @@ use proto::log::Topic;
 use proto::seal::{Context, Direction, Head};
 use proto::{Epoch, NamespaceId};
 
-#[doc(hidden)]
-pub use receive as take;
-
 /// The partition of `reads` that carries state copy requests.
 const PARTITION: u32 = 0;
 

@@ -23,13 +23,6 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use FrozenRows as Frozen;
-#[doc(hidden)]
-pub use WrittenCheckpoint as Written;
-#[doc(hidden)]
-pub use state_copy as snapshot;
-
 const ROWS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const CHECKPOINT: &str = "checkpoint";

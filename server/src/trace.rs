@@ -22,13 +22,6 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
-#[doc(hidden)]
-pub use Description as Words;
-#[doc(hidden)]
-pub use FieldValue as Part;
-#[doc(hidden)]
-pub use LineBody as Said;
-
 /// The most session keys to remember. The oldest is evicted first.
 const MAX_SESSIONS: usize = 1 << 20;
 

@@ -47,7 +47,7 @@ fn a_password_and_a_device_accept_no_other_home_key() {
     let data = team.cluster.data();
     let cluster = Identity::read(&data, None).unwrap().cluster_key;
     let (_, mut rows, _) = checkpoint(&data, 0).unwrap();
-    let anna = server::machine::user(&mut rows, &UserName::new("anna").unwrap()).unwrap();
+    let anna = kfs_machine::user(&mut rows, &UserName::new("anna").unwrap()).unwrap();
     let login = fs::read_dir(team.cluster.dir().join("devices/anna/config/kfs/logins")).unwrap().next().unwrap();
     let device = DeviceCredential::read(&login.unwrap().path().join("credential")).unwrap();
 

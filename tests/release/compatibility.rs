@@ -7,7 +7,7 @@ use harness::programs::Programs;
 use harness::tree::{self, Random};
 use harness::writers::Writer;
 use harness::{Cluster, Process, Scratch, run, sh};
-use server::machine::MACHINE_VERSION;
+use kfs_machine::MACHINE_VERSION;
 use std::fs;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const RELEASED_MACHINE_VERSION: u32 = 7;
 /// With a lower number, commands in a mount would fall back as they do for a released mount.
 #[test]
 fn mounts_relay_the_current_machine_version() {
-    assert_eq!(mount::sys::control::server::RELAYED_MACHINE_VERSION, MACHINE_VERSION);
+    assert_eq!(kfs_sys::control::server::RELAYED_MACHINE_VERSION, MACHINE_VERSION);
 }
 
 fn released() -> Programs {

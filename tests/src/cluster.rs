@@ -11,7 +11,7 @@ use crate::process::Process;
 use crate::programs::Programs;
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
-use mount::client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use proto::clock::Clock;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::message::UserName;

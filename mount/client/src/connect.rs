@@ -52,6 +52,7 @@ pub struct Access {
 
 impl Access {
     /// The command line's layer of the configuration.
+    #[doc(hidden)]
     pub fn options(&self) -> Options {
         let mut options = Options {
             config: self.config.clone(),

@@ -52,7 +52,6 @@ pub use leases::{
     RenewedGrant, StaleEntries,
 };
 pub use ops::{BufferedWrite, conflicts, content, keyring, speed};
-pub use reservations::QuotaHold;
 pub use session::{FirstResponse, Submitted};
 pub use session::{OpenInode, WriteAccess};
 pub use transfer::Partial;
@@ -288,14 +287,6 @@ impl Client {
         }
     }
 
-    /// [`Client::submit_on`] for a request without content. It spends the reservation.
-    pub fn submit_with(&self, options: RequestOptions, op: Op, reservation: Option<Reservation>) -> Submitted {
-        let Some(reservation) = reservation else { return self.submit_on(options, op, Bytes::new()) };
-        let reserved = (reservation.of, reservation.amount());
-        reservation.keep();
-        self.submit_reserved(options, op, Bytes::new(), reserved)
-    }
-
     /// [`Client::submit_on`] for a request that spends an amount from [`Reservation::keep`].
     pub fn submit_reserved(
         &self,
@@ -371,7 +362,6 @@ impl Client {
     }
 
     /// Announces content that will soon cross `topic`, so that the connections which helped before open at once.
-    #[doc(hidden)]
     pub fn prepare_transfer(&self, topic: proto::log::Topic, bytes: u64) {
         let bandwidth = &self.inner.bandwidth;
         if bandwidth.up.rate().or(bandwidth.down.rate()).is_none() {
@@ -380,7 +370,6 @@ impl Client {
     }
 
     /// [`Self::prepare_transfer`] for a writer that knows no size in advance: a large write queues many chunks at once.
-    #[doc(hidden)]
     pub fn prepare_queued_uploads(&self) {
         self.prepare_transfer(proto::log::Topic::Chunks, self.inner.uploader.bytes_in_flight());
     }
@@ -435,11 +424,6 @@ impl Client {
     /// The session that opened last. Its id is part of the chunk names of inline content.
     pub fn session(&self) -> Option<SessionId> {
         self.inner.context.link().map(|link| link.session)
-    }
-
-    /// The session in which the next request would be sent. State that was bound to another session is invalid.
-    pub fn sends_in(&self) -> Option<SessionId> {
-        self.inner.session.inspect(Core::session)
     }
 
     /// Whether a request submitted now would be sent without noticeable queueing.

@@ -5,4 +5,4 @@ mod ledger;
 mod quota;
 
 pub use inodes::InodePool;
-pub use quota::{Quota, QuotaHold};
+pub use quota::Quota;

@@ -1,7 +1,6 @@
 //! The errors of filesystem operations, and their only mapping to errno values. The matches have no `_` arm, so a new
 //! refusal does not compile until it has an errno.
 
-use fuser018::Errno;
 use kfs_client::CallError;
 use proto::NameError;
 use proto::message::Refusal;
@@ -62,29 +61,29 @@ impl FsError {
     }
 
     /// The errno that the program sees.
-    pub fn errno(&self) -> Errno {
+    pub fn errno(&self) -> i32 {
         match self {
             FsError::Call(error) => call_errno(error),
-            FsError::Name(NameError::TooLong) => Errno::ENAMETOOLONG,
-            FsError::Name(NameError::Invalid) => Errno::EINVAL,
-            FsError::Lost { errno, .. } => Errno::from_i32(*errno),
-            FsError::LockLost => Errno::EIO,
-            FsError::BadHandle(_) => Errno::EBADF,
-            FsError::BufferFull { .. } => Errno::ETIMEDOUT,
-            FsError::QuotaExceeded => Errno::EDQUOT,
-            FsError::Owner => Errno::EPERM,
-            FsError::Unsupported(_) => Errno::EOPNOTSUPP,
-            FsError::NoAttribute => Errno::ENODATA,
-            FsError::AttributeTooLarge => Errno::E2BIG,
-            FsError::BadAcl => Errno::EINVAL,
-            FsError::BufferTooSmall(_) => Errno::ERANGE,
-            FsError::FileTooLarge { .. } => Errno::EFBIG,
-            FsError::TargetTooLong => Errno::ENAMETOOLONG,
-            FsError::Sealed { .. } => Errno::EIO,
-            FsError::WrongAnswer { .. } => Errno::EIO,
-            FsError::NotDirectory => Errno::ENOTDIR,
-            FsError::NotLookedUp => Errno::ENOMEM,
-            FsError::BadFlags => Errno::EINVAL,
+            FsError::Name(NameError::TooLong) => libc::ENAMETOOLONG,
+            FsError::Name(NameError::Invalid) => libc::EINVAL,
+            FsError::Lost { errno, .. } => *errno,
+            FsError::LockLost => libc::EIO,
+            FsError::BadHandle(_) => libc::EBADF,
+            FsError::BufferFull { .. } => libc::ETIMEDOUT,
+            FsError::QuotaExceeded => libc::EDQUOT,
+            FsError::Owner => libc::EPERM,
+            FsError::Unsupported(_) => libc::EOPNOTSUPP,
+            FsError::NoAttribute => libc::ENODATA,
+            FsError::AttributeTooLarge => libc::E2BIG,
+            FsError::BadAcl => libc::EINVAL,
+            FsError::BufferTooSmall(_) => libc::ERANGE,
+            FsError::FileTooLarge { .. } => libc::EFBIG,
+            FsError::TargetTooLong => libc::ENAMETOOLONG,
+            FsError::Sealed { .. } => libc::EIO,
+            FsError::WrongAnswer { .. } => libc::EIO,
+            FsError::NotDirectory => libc::ENOTDIR,
+            FsError::NotLookedUp => libc::ENOMEM,
+            FsError::BadFlags => libc::EINVAL,
         }
     }
 
@@ -99,53 +98,53 @@ impl FsError {
     }
 }
 
-fn call_errno(error: &CallError) -> Errno {
+fn call_errno(error: &CallError) -> i32 {
     match error {
         CallError::Refused { refusal, .. } => refusal_errno(*refusal),
-        CallError::TimedOut { .. } => Errno::ETIMEDOUT,
-        CallError::Interrupted => Errno::EINTR,
-        CallError::ShutOut => Errno::EACCES,
-        CallError::SessionLost => Errno::EIO,
-        CallError::Closed => Errno::ENOTCONN,
-        CallError::Overloaded => Errno::EAGAIN,
-        CallError::Log(_) => Errno::EIO,
-        CallError::Unsendable { .. } => Errno::EIO,
-        CallError::WrongAnswer { .. } => Errno::EIO,
-        CallError::ChunkMissing { .. } | CallError::Corrupt { .. } => Errno::EIO,
+        CallError::TimedOut { .. } => libc::ETIMEDOUT,
+        CallError::Interrupted => libc::EINTR,
+        CallError::ShutOut => libc::EACCES,
+        CallError::SessionLost => libc::EIO,
+        CallError::Closed => libc::ENOTCONN,
+        CallError::Overloaded => libc::EAGAIN,
+        CallError::Log(_) => libc::EIO,
+        CallError::Unsendable { .. } => libc::EIO,
+        CallError::WrongAnswer { .. } => libc::EIO,
+        CallError::ChunkMissing { .. } | CallError::Corrupt { .. } => libc::EIO,
     }
 }
 
-fn refusal_errno(refusal: Refusal) -> Errno {
+fn refusal_errno(refusal: Refusal) -> i32 {
     match refusal {
-        Refusal::NotFound => Errno::ENOENT,
-        Refusal::Exists => Errno::EEXIST,
-        Refusal::NotDirectory => Errno::ENOTDIR,
-        Refusal::IsDirectory => Errno::EISDIR,
-        Refusal::NotEmpty => Errno::ENOTEMPTY,
-        Refusal::Stale => Errno::ESTALE,
+        Refusal::NotFound => libc::ENOENT,
+        Refusal::Exists => libc::EEXIST,
+        Refusal::NotDirectory => libc::ENOTDIR,
+        Refusal::IsDirectory => libc::EISDIR,
+        Refusal::NotEmpty => libc::ENOTEMPTY,
+        Refusal::Stale => libc::ESTALE,
         // Not ESTALE: Linux would retry the call, and so undo other clients' changes.
-        Refusal::Overtaken | Refusal::NotWithoutEarlier => Errno::EBUSY,
-        Refusal::Invalid => Errno::EINVAL,
-        Refusal::CrossNamespace => Errno::EXDEV,
-        Refusal::TooManyLinks => Errno::EMLINK,
-        Refusal::NoAttribute => Errno::ENODATA,
-        Refusal::TooLarge => Errno::EFBIG,
-        Refusal::NotPermitted => Errno::EPERM,
-        Refusal::NoSpace => Errno::ENOSPC,
-        Refusal::QuotaExceeded => Errno::EDQUOT,
-        Refusal::WouldBlock => Errno::EAGAIN,
-        Refusal::Deadlock => Errno::EDEADLK,
-        Refusal::NoLocks => Errno::ENOLCK,
-        Refusal::Cancelled => Errno::EINTR,
+        Refusal::Overtaken | Refusal::NotWithoutEarlier => libc::EBUSY,
+        Refusal::Invalid => libc::EINVAL,
+        Refusal::CrossNamespace => libc::EXDEV,
+        Refusal::TooManyLinks => libc::EMLINK,
+        Refusal::NoAttribute => libc::ENODATA,
+        Refusal::TooLarge => libc::EFBIG,
+        Refusal::NotPermitted => libc::EPERM,
+        Refusal::NoSpace => libc::ENOSPC,
+        Refusal::QuotaExceeded => libc::EDQUOT,
+        Refusal::WouldBlock => libc::EAGAIN,
+        Refusal::Deadlock => libc::EDEADLK,
+        Refusal::NoLocks => libc::ENOLCK,
+        Refusal::Cancelled => libc::EINTR,
         // These indicate a bug or version mismatch in kfs, not a mistake by the caller.
         Refusal::ForeignChunk
         | Refusal::NumberReused
         | Refusal::SessionEnded
         | Refusal::NotDelegated
-        | Refusal::Again => Errno::EIO,
-        Refusal::NotUnderstood => Errno::ENOTSUP,
-        Refusal::UserExists => Errno::EEXIST,
-        Refusal::NoSuchUser => Errno::ENOENT,
-        Refusal::Conflict => Errno::EAGAIN,
+        | Refusal::Again => libc::EIO,
+        Refusal::NotUnderstood => libc::ENOTSUP,
+        Refusal::UserExists => libc::EEXIST,
+        Refusal::NoSuchUser => libc::ENOENT,
+        Refusal::Conflict => libc::EAGAIN,
     }
 }

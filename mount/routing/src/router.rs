@@ -13,7 +13,7 @@ use kfs_engines::remote::is_moved;
 use kfs_engines::remote::place::{ALIAS, SHARED, is_link_target, is_visible, link_target};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, DirEntry, Fs, ROOT, Stat};
-use kfs_sys::options::ExtraOptions;
+use kfs_sys::options::MountOptions;
 use kfs_sys::syscall;
 use proto::message::{FileKind, Refusal, RenameHow, ShareInfo};
 use proto::mutex::lock;
@@ -70,7 +70,7 @@ pub enum RouteError {
 }
 
 impl Router {
-    pub fn new(volumes: Arc<Volumes>, &ExtraOptions { hide_shares, share_dirs, .. }: &ExtraOptions) -> Router {
+    pub fn new(volumes: Arc<Volumes>, &MountOptions { hide_shares, share_dirs, .. }: &MountOptions) -> Router {
         let (root, client) = (volumes.root(), volumes.root().client());
         let scope = match root.is_whole_namespace() {
             _ if client.namespace().is_share() || client.pinned().is_some() => Scope::None,

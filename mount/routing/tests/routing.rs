@@ -9,7 +9,7 @@ use kfs_engines::report::Silent;
 use kfs_engines::shares::members::{self, Grant};
 use kfs_fs::{Fs, FsConfig, ROOT};
 use kfs_routing::{RouteError, Router, Volumes, is_past, is_virtual};
-use kfs_sys::options::ExtraOptions;
+use kfs_sys::options::MountOptions;
 use proto::Ino;
 use proto::message::{FileKind, Role};
 use std::ffi::OsStr;
@@ -23,10 +23,10 @@ struct Mount {
 
 impl Mount {
     async fn of(cluster: &Cluster, user: User, path: &str) -> Result<Mount> {
-        Mount::with(cluster, user, path, ExtraOptions::default()).await
+        Mount::with(cluster, user, path, MountOptions::default()).await
     }
 
-    async fn with(cluster: &Cluster, user: User, path: &str, options: ExtraOptions) -> Result<Mount> {
+    async fn with(cluster: &Cluster, user: User, path: &str, options: MountOptions) -> Result<Mount> {
         let client = kfs_client::Client::connect(cluster.login(user, cluster.log.clone())).await?;
         let root = Fs::open_root(client, FsConfig::new(OWNERS), Path::new(path), &wait_limit()).await?;
         let volumes = Volumes::start(root, None).await;
@@ -157,7 +157,7 @@ fn share_dirs_shows_a_link_to_a_share_as_its_root() {
     with_cluster(async |cluster, dir| {
         share_club(cluster, dir, Role::Writer).await?;
         for (share_dirs, kind) in [(false, FileKind::Symlink), (true, FileKind::Dir)] {
-            let options = ExtraOptions { share_dirs, ..ExtraOptions::default() };
+            let options = MountOptions { share_dirs, ..MountOptions::default() };
             let mount = Mount::with(cluster, User::Alice, "/", options).await?;
             let (stat, _) = mount.router.getattr(mount.find("Documents/club").await?, &wait_limit()).await?;
             assert_eq!((stat.kind, Ino(stat.ino).namespace().is_share()), (kind, share_dirs));

@@ -1,4 +1,4 @@
-//! `kfs-mount`: see `mount::program`.
+//! `kfs-mount`: see `program.rs`.
 
 use std::process::ExitCode;
 

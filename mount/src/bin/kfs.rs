@@ -1,4 +1,4 @@
-//! `kfs`: see `mount::cli`. Through a link named `kfs-mount`, such as `kfs dev` creates, it runs that program.
+//! `kfs`: see `cli.rs`. Through a link named `kfs-mount`, such as `kfs dev` creates, it runs that program.
 
 use std::process::ExitCode;
 

@@ -57,7 +57,7 @@ impl KfsFuse {
                 if needs_owner {
                     fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &wait_limit).await?;
                 }
-                let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &wait_limit).await?;
+                let set = fs.disarming(ino.0, set, || !kill_suid_gid, is_in_group, &wait_limit).await?;
                 // The kernel sends `O_TRUNC` after the open, and without its handle.
                 let stat = match truncates_by_path && fs.is_open_for_writing(ino.0) {
                     true => Box::pin(fs.truncate_on_open(ino.0, set, &wait_limit)).await,

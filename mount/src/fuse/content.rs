@@ -71,7 +71,7 @@ impl KfsFuse {
         let work = async move {
             if clears_privileges {
                 let keeps_setid = || !write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-                fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+                fs.disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
             }
             let mut written = fs.write_as(fh.0, offset, &data, how, &wait_limit).await?;
             // The kernel treats a short write-back of its cached pages as complete, so write all of the data.
@@ -104,7 +104,7 @@ impl KfsFuse {
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm_as(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
             fs.fallocate(fh.0, offset, length, what, &wait_limit).await
         };
         self.run_call("fallocate", reply, work, empty_reply);
@@ -149,7 +149,7 @@ impl KfsFuse {
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.disarm(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
         };
         self.run_call("copy_file_range", reply, work, copy_reply);

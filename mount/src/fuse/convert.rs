@@ -28,7 +28,7 @@ pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
         }
         _ => tracing::debug!(op, %error),
     }
-    let errno = error.errno().into();
+    let errno = error.errno();
     crate::metrics::count_error(errno);
     Errno::from_i32(errno)
 }

@@ -11,7 +11,7 @@ use kfs_fs::{Fs, Kernel, KernelInvalidation};
 use kfs_routing::{Router, Volumes};
 use kfs_sys::attach::Attached;
 use kfs_sys::interrupt::Watcher;
-use kfs_sys::options::ExtraOptions;
+use kfs_sys::options::MountOptions;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,7 +46,7 @@ impl Serving {
 /// Serves `fs` on a mount's open `/dev/fuse`. Returns after the handshake with the kernel. Must be called inside the
 /// runtime that will run the waiting calls.
 pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
-    serve_with(Volumes::new(fs, None), None, attached, &ExtraOptions::default())
+    serve_with(Volumes::new(fs, None), None, attached, &MountOptions::default())
 }
 
 /// [`serve`]; with `compat32`, inode numbers, directory offsets and `statfs` counts fit 32-bit programs.
@@ -54,11 +54,11 @@ pub(crate) fn serve_with(
     volumes: Arc<Volumes>,
     notify: Option<Arc<crate::notify::Notifier>>,
     Attached { fd, identity }: Attached,
-    extra @ &ExtraOptions { compat32, .. }: &ExtraOptions,
+    options @ &MountOptions { compat32, .. }: &MountOptions,
 ) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let can_expire_entries = Arc::new(AtomicBool::new(false));
-    let router = Arc::new(Router::new(volumes.clone(), extra));
+    let router = Arc::new(Router::new(volumes.clone(), options));
     let filesystem = KfsFuse {
         retries: Retries::new(router.clone(), tokio::runtime::Handle::current()),
         router,

@@ -2,14 +2,14 @@
 
 use kfs_fs::{FsConfig, Owners};
 use kfs_sys::group::secondary_groups;
-use kfs_sys::options::{ExtraOptions, MountOptions};
+use kfs_sys::options::MountOptions;
 use rustix::process::{getegid, geteuid};
 
 /// The default settings with this mount's owners. Root's mount keeps the stored ids. Another user's mount implies
 /// `idmap=user`, because those ids may be the same person's on another machine.
-pub fn config(options: &MountOptions, extra: &ExtraOptions, namespace_owner: (u32, u32)) -> FsConfig {
+pub fn config(options: &MountOptions, namespace_owner: (u32, u32)) -> FsConfig {
     let is_root = geteuid().is_root();
-    let is_mapped = extra.idmap_user.unwrap_or(!is_root);
+    let is_mapped = options.idmap_user.unwrap_or(!is_root);
     let (uid, gid) = if is_root { namespace_owner } else { (geteuid().as_raw(), getegid().as_raw()) };
     let owners = Owners {
         keep_numbers: is_root && !is_mapped,

@@ -6,7 +6,7 @@
 use anyhow::{Context, Result, ensure};
 use kfs_sys::control::{self, Pending};
 use kfs_sys::mountinfo::{MountEntry, MountIdentity, MountpointState, carries_mounts, examine};
-use kfs_sys::options::{ExtraOptions, MountOptions};
+use kfs_sys::options::MountOptions;
 use kfs_sys::text::shown;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ const LOGINS: [&str; 2] = ["password_file", "credential"];
 pub struct OldMount {
     pub identity: MountIdentity,
     pub entry: MountEntry,
-    /// From [`ExtraOptions::of_daemon`].
+    /// From [`MountOptions::of_daemon`].
     options: BTreeMap<String, String>,
 }
 
@@ -40,18 +40,18 @@ impl OldMount {
     }
 
     /// The old mount's options, without those that the user has `given`. A given login replaces the old one.
-    pub fn options(&self, given: &BTreeMap<String, String>) -> Result<(MountOptions, ExtraOptions)> {
-        let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
+    pub fn options(&self, given: &BTreeMap<String, String>) -> Result<MountOptions> {
+        let mut options = MountOptions::default();
         options.take_flags(&self.entry);
         let has_login = LOGINS.iter().any(|name| given.contains_key(*name));
         for (name, value) in &self.options {
             if !(given.contains_key(name) || has_login && LOGINS.contains(&name.as_str())) {
-                let added = typed(name, value).and_then(|option| extra.add(&mut options, option.as_ref(), false).ok());
+                let added = typed(name, value).and_then(|option| options.add(option.as_ref(), false).ok());
                 added
                     .with_context(|| format!("cannot keep the running mount's {name}; repeat it with -o {name}=..."))?;
             }
         }
-        Ok((options.by_mount8(), extra))
+        Ok(options.by_mount8())
     }
 
     pub fn has_metrics_on(&self, address: std::net::SocketAddr) -> bool {
@@ -97,9 +97,9 @@ mod tests {
     use super::*;
 
     fn reported<'a>(texts: impl Iterator<Item = &'a str>) -> BTreeMap<String, String> {
-        let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
-        texts.for_each(|text| extra.add(&mut options, text.as_ref(), false).unwrap());
-        extra.of_daemon(&options)
+        let mut options = MountOptions::default();
+        texts.for_each(|text| options.add(text.as_ref(), false).unwrap());
+        options.of_daemon()
     }
 
     #[test]

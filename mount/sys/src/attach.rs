@@ -24,7 +24,7 @@ use super::control::lock_mounting;
 use super::detach::{DetachMode, detach};
 use super::exposed::Exposed;
 use super::mountinfo::{MountEntry, MountIdentity, MountpointState, examine};
-use super::options::{Labels, MountOptions};
+use super::options::MountOptions;
 
 /// The read-ahead that [`set_read_ahead`] asks for, in KiB: the fastest of those measured.
 pub const READ_AHEAD_KIB: u32 = 8192;
@@ -116,33 +116,23 @@ pub fn check_fuse() -> Result<(), AttachError> {
 
 /// Mounts. Checks the directory again, as [`preflight`] does.
 pub fn attach(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<Attached, AttachError> {
-    attach_with(source, dir, options, &Labels::default())
+    Ok(attach_over(source, dir, options, None)?.0)
 }
 
-pub fn attach_with(
-    source: &OsStr,
-    dir: &Path,
-    options: &MountOptions,
-    labels: &Labels,
-) -> Result<Attached, AttachError> {
-    Ok(attach_over(source, dir, options, labels, None)?.0)
-}
-
-/// [`attach_with`] that takes the place of the running mount `old`, which is detached lazily. Also returns the directory
+/// [`attach`] that takes the place of the running mount `old`, which is detached lazily. Also returns the directory
 /// below, if programs could reach it between an earlier mount and this one.
 pub fn attach_over(
     source: &OsStr,
     dir: &Path,
     options: &MountOptions,
-    labels: &Labels,
     old: Option<&MountIdentity>,
 ) -> Result<(Attached, Option<Exposed>), AttachError> {
     // Without the lock, mounting still works unless another process mounts on this directory at the same time.
     let _lock = lock_mounting().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, earlier) = usable_mountpoint(dir, options.nonempty, old)?;
     let (fd, exposed) = match earlier {
-        Some(earlier) => take_over(&earlier, source, options, labels, old)?,
-        None => (mount(source, &dir, options, labels)?, None),
+        Some(earlier) => take_over(&earlier, source, options, old)?,
+        None => (mount(source, &dir, options)?, None),
     };
     match MountIdentity::at(&dir) {
         Ok(Some((identity, entry))) if entry.is_kfs() => {
@@ -171,8 +161,8 @@ pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
-    if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
+fn mount(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
+    if is_root() { mount_as_root(source, dir, options) } else { mount_by_helper(source, dir, options) }
 }
 
 /// Mounts in the place of `earlier`, which is dead or `old`. Also returns the directory below, if it was bare meanwhile.
@@ -180,11 +170,10 @@ fn take_over(
     earlier: &MountEntry,
     source: &OsStr,
     options: &MountOptions,
-    labels: &Labels,
     old: Option<&MountIdentity>,
 ) -> Result<(OwnedFd, Option<Exposed>), AttachError> {
     if is_root() {
-        match replace(earlier, source, options, labels) {
+        match replace(earlier, source, options) {
             Ok(fd) => return Ok((fd, None)),
             Err(error) => tracing::info!(
                 "cannot mount beneath the earlier mount ({error}), which needs Linux 6.5 and a source of at most 255 \
@@ -192,25 +181,22 @@ fn take_over(
             ),
         }
     }
-    refuse_unproven_options(old.map(|_| earlier), options, labels)?;
+    refuse_unproven_options(old.map(|_| earlier), options)?;
     let dir = &earlier.mountpoint;
     let since = SystemTime::now();
     detach_earlier(dir, old)?;
     let exposed = Exposed::open(dir, since);
     // If the options are rejected, a mount that nothing serves covers the directory again.
-    let cover = |_: &AttachError| drop(mount(source, dir, &MountOptions::default(), &Labels::default()));
-    Ok((mount(source, dir, options, labels).inspect_err(cover)?, exposed))
+    let cover = |_: &AttachError| drop(mount(source, dir, &MountOptions::default()));
+    Ok((mount(source, dir, options).inspect_err(cover)?, exposed))
 }
 
 /// A running mount that has been detached cannot come back, so its successor must not use options that may be rejected.
-fn refuse_unproven_options(
-    running: Option<&MountEntry>,
-    options: &MountOptions,
-    labels: &Labels,
-) -> Result<(), AttachError> {
+fn refuse_unproven_options(running: Option<&MountEntry>, options: &MountOptions) -> Result<(), AttachError> {
     let Some(running) = running else { return Ok(()) };
     let adds_others = options.allow_other && !running.super_options.split(',').any(|it| it == "allow_other");
-    let unproven = labels.iter().map(|(name, _)| name).next().or((adds_others && !is_root()).then_some("allow_other"));
+    let unproven =
+        options.labels.iter().map(|(name, _)| name).next().or((adds_others && !is_root()).then_some("allow_other"));
     unproven.map_or(Ok(()), |name| {
         let why = format!("the running mount stays, because --replace cannot set {name} here; unmount it first");
         Err(AttachError::Other { dir: running.mountpoint.clone(), why: io::Error::other(why) })
@@ -289,7 +275,7 @@ fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Opti
 
 /// Mounts beneath an earlier mount and then detaches that, so that no program can write to the directory below in between.
 /// Needs root and Linux 6.5.
-fn replace(earlier: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
+fn replace(earlier: &MountEntry, source: &OsStr, options: &MountOptions) -> io::Result<OwnedFd> {
     use rustix::mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
         fsconfig_set_string, fsmount, fsopen, move_mount,
@@ -308,7 +294,7 @@ fn replace(earlier: &MountEntry, source: &OsStr, options: &MountOptions, labels:
     for name in [options.is_read_only().then_some("ro"), options.sync.then_some("sync")].into_iter().flatten() {
         fsconfig_set_flag(&context, name)?;
     }
-    for (name, label) in labels.iter() {
+    for (name, label) in options.labels.iter() {
         fsconfig_set_string(&context, name, label)?;
     }
     fsconfig_create(&context)?;
@@ -329,12 +315,13 @@ fn replace(earlier: &MountEntry, source: &OsStr, options: &MountOptions, labels:
     Ok(fd)
 }
 
-fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
+fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
     use rustix::io::Errno;
     let fd = open_dev_fuse()?;
     let pairs = fuse_options(&fd, options).into_iter();
     let pairs = pairs.map(|(name, value)| value.map_or(name.to_owned(), |value| format!("{name}={value}")));
-    let data = CString::new(pairs.collect::<Vec<_>>().join(",") + &labels.to_options()).expect("options hold no NUL");
+    let data =
+        CString::new(pairs.collect::<Vec<_>>().join(",") + &options.labels.to_options()).expect("options hold no NUL");
     let source = CString::new(source.as_bytes()).map_err(|_| AttachError::SourceNul)?;
     rustix::mount::mount(&source, dir, c"fuse.kfs", flags(options), data.as_c_str()).map_err(|e| match e {
         Errno::PERM | Errno::ACCESS => AttachError::NotPermitted {
@@ -342,7 +329,7 @@ fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &La
             why: "root lacks CAP_SYS_ADMIN here; in a container, give it --cap-add SYS_ADMIN --device /dev/fuse".into(),
         },
         Errno::NODEV => AttachError::NoDevFuse,
-        Errno::INVAL if labels.iter().next().is_some() => AttachError::Other {
+        Errno::INVAL if options.labels.iter().next().is_some() => AttachError::Other {
             dir: dir.to_owned(),
             why: io::Error::other("the kernel rejects the SELinux context; check it, and that SELinux is enabled"),
         },
@@ -371,12 +358,7 @@ fn refuse_options_for_root(options: &MountOptions) -> Result<(), AttachError> {
     }
 }
 
-fn mount_by_helper(
-    source: &OsStr,
-    dir: &Path,
-    options: &MountOptions,
-    labels: &Labels,
-) -> Result<OwnedFd, AttachError> {
+fn mount_by_helper(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
     refuse_options_for_root(options)?;
     let helper = super::detach::find_fusermount().ok_or(AttachError::NoFusermount)?;
     let other = |why: io::Error| AttachError::Other { dir: dir.to_owned(), why };
@@ -386,7 +368,7 @@ fn mount_by_helper(
     let mut command = Command::new(helper);
     command
         .arg("-o")
-        .arg(OsString::from_iter([helper_options(source, options), labels.to_options().into()]))
+        .arg(OsString::from_iter([helper_options(source, options), options.labels.to_options().into()]))
         .arg("--")
         .arg(dir)
         .env("_FUSE_COMMFD", theirs_number.to_string())

@@ -1,8 +1,8 @@
 //! Lets `mount DIR` succeed on a waiting automount, where checking the directory already mounts it.
 
-use super::helper::{flags_after, unchanged_with};
+use super::helper::{flags_after, unchanged};
 use super::mountinfo::{MountEntry, read, resolve};
-use super::options::{ExtraOptions, MountOptions};
+use super::options::MountOptions;
 use std::ffi::OsStr;
 use std::path::Path;
 
@@ -12,12 +12,12 @@ pub fn is_waiting(dir: &Path) -> bool {
 }
 
 /// Whether `source` is mounted on `dir` with these options.
-pub fn has_mounted(source: &OsStr, dir: &Path, options: &MountOptions, extra: &ExtraOptions) -> bool {
+pub fn has_mounted(source: &OsStr, dir: &Path, options: &MountOptions) -> bool {
     top_mount(dir).is_some_and(|entry| {
         entry.is_kfs()
             && entry.source == source
             && flags_after(&entry, options) == flags_after(&entry, &MountOptions::default())
-            && unchanged_with(dir, options, extra).is_empty()
+            && unchanged(dir, options).is_empty()
     })
 }
 

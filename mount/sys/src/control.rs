@@ -89,7 +89,6 @@ impl Hello {
 
 /// The kfs user that a mount is logged in as. It holds no secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MountUser {
     pub name: String,
     /// The cluster's topic prefix.

@@ -99,11 +99,6 @@ pub fn daemonize() -> Result<Side, DaemonError> {
 }
 
 impl Waiting {
-    /// The daemon's process id.
-    pub fn daemon_pid(&self) -> u32 {
-        self.daemon.unsigned_abs()
-    }
-
     /// Waits until the daemon reports or exits.
     pub fn wait(self) -> Outcome {
         let mut text = String::new();

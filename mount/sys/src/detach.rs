@@ -28,9 +28,6 @@ pub enum DetachMode {
     Force,
 }
 
-#[doc(hidden)]
-pub use DetachMode as How;
-
 /// The result of a successful [`detach`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detached {

@@ -14,7 +14,7 @@ use rustix::mount::MountFlags;
 
 use super::control::connect_for;
 use super::mountinfo::{MountEntry, read, resolve};
-use super::options::{ExtraOptions, MountOptions, OptionError};
+use super::options::{MountOptions, OptionError};
 
 /// Exit code: done.
 pub const DONE: u8 = 0;
@@ -86,11 +86,6 @@ pub const MOUNT_USAGE: &str = "mount.kfs SOURCE DIR [-sfnv] [-N NAMESPACE] [-o O
 
 /// Parses the arguments of `mount.kfs`.
 pub fn parse_mount(arguments: &[OsString]) -> Result<MountCall, UsageError> {
-    parse_mount_with(arguments, None)
-}
-
-/// As [`parse_mount`], and also accepts the options that go into `extra`.
-pub fn parse_mount_with(arguments: &[OsString], mut extra: Option<&mut ExtraOptions>) -> Result<MountCall, UsageError> {
     let line = CommandLine::parse(arguments, "sfnv", "Not", MOUNT_USAGE)?;
     let [source, dir] = line.words.as_slice() else {
         return Err(UsageError::Count(line.words.len(), "SOURCE and DIR", MOUNT_USAGE));
@@ -99,10 +94,7 @@ pub fn parse_mount_with(arguments: &[OsString], mut extra: Option<&mut ExtraOpti
     let sloppy = line.flags.contains(&b's');
     for (flag, value) in &line.values {
         match flag {
-            b'o' => match &mut extra {
-                Some(extra) => extra.add(&mut call.options, value, sloppy)?,
-                None => call.options.add(value, sloppy)?,
-            },
+            b'o' => call.options.add(value, sloppy)?,
             b'N' => call.namespace = Some(value.into()),
             _ => check_type(value)?,
         }
@@ -204,13 +196,9 @@ pub fn remount(dir: &Path, options: &MountOptions) -> Result<(), RemountError> {
 /// The given options that differ from the running mount's and that a remount cannot change. They are no error, because
 /// mount(8) passes all options from an edited fstab, even to make the mount read-only.
 pub fn unchanged(dir: &Path, options: &MountOptions) -> Vec<String> {
-    unchanged_with(dir, options, &ExtraOptions::default())
-}
-
-pub fn unchanged_with(dir: &Path, options: &MountOptions, extra: &ExtraOptions) -> Vec<String> {
     // Without a daemon to compare with, there is nothing to report.
     let Ok(connection) = connect_for(dir) else { return Vec::new() };
-    let mut given = extra.of_daemon(options);
+    let mut given = options.of_daemon();
     given.retain(|name, value| connection.hello().options.get(name) != Some(value));
     given.into_keys().collect()
 }

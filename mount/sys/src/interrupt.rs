@@ -64,9 +64,6 @@ pub enum Reason {
     Signal(u8),
 }
 
-#[doc(hidden)]
-pub use Reason as Why;
-
 /// Polls waiting callers for signals. Clones share one thread, which ends with the last of them.
 #[derive(Clone, Debug)]
 pub struct Watcher {

@@ -234,9 +234,6 @@ pub enum ProbeResult {
     Hangs,
 }
 
-#[doc(hidden)]
-pub use ProbeResult as Answers;
-
 /// Reads the attributes of `mountpoint` in a child process, which may hang, and waits at most `timeout` for it.
 /// Triggers no automount.
 pub fn probe(mountpoint: &Path, timeout: Duration) -> io::Result<ProbeResult> {
@@ -299,9 +296,6 @@ pub enum MountpointState {
     /// Another filesystem that is dead or hangs. kfs leaves it alone.
     DeadForeign(MountEntry),
 }
-
-#[doc(hidden)]
-pub use MountpointState as Place;
 
 /// Returns the resolved path and the state of `dir`. Waits at most two seconds for a filesystem that is mounted there,
 /// but has no limit for an automount that it triggers.

@@ -2,15 +2,11 @@
 //!
 //! * As in mount(8), a later option overrides an earlier one. Options for mount(8), systemd and fstab (`_netdev`,
 //!   `x-*`, ...) are accepted and ignored.
-//! * An option that was not given stays `None`, so that the configuration file and the environment can set it. The
-//!   constants here are the defaults.
+//! * An option that was not given stays `None`, so that the configuration file and the environment can set it.
 //! * The error for a bad or unknown option names it and says what is allowed. Only options with an effect are listed.
 //! * Paths are made absolute while parsing, because the daemon leaves the caller's directory.
 
 pub mod advice;
-mod extra;
-
-pub use extra::{ExtraOptions, Labels};
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -19,24 +15,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::unistd::{Group, User};
-use proto::config::{parse_duration, parse_size};
+use proto::config::{check_prefix, parse_duration, parse_size};
+use proto::metrics::parse_address;
 use proto::print::escape_controls;
 
 use super::mountinfo::MountEntry;
+use super::rate::Rate;
 
-/// How long an operation waits for broker or server when neither `timeout=` nor `hard` is given.
-pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// How long an unmount waits for the daemon to drain and end when `umount_timeout=` is not given.
 pub const UMOUNT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// The block cache's size when `cache=` is not given, in bytes.
-pub const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
-/// The journal's size when `journal=` is not given, in bytes.
-pub const JOURNAL_BYTES_DEFAULT: u64 = 1 << 30;
 
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 const CACHE_DIR_BYTES_MIN: u64 = 16 << 20;
 const SIZE_BYTES_MAX: u64 = 1 << 44;
+const LABELS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
 
 /// Every option that does something, as `--help` lists them.
 pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, at=, exec, noexec, suid, \
@@ -95,10 +88,47 @@ pub struct MountOptions {
     pub credential: Option<PathBuf>,
     /// `config=`, absolute.
     pub config: Option<PathBuf>,
+    /// `prefix=`: the cluster's topic prefix.
+    pub prefix: Option<String>,
+    /// `context=`, `fscontext=`, `defcontext=` and `rootcontext=`.
+    pub labels: Labels,
+    /// `at=`: mount the tree as of an earlier time or a snapshot.
+    pub at: Option<String>,
+    /// `offline_reads`: serve cached data during an outage.
+    pub offline_reads: bool,
+    /// `bwlimit=`: the rate of file content in each direction.
+    pub bwlimit: Rate,
+    /// `idmap=user` (true) or `idmap=none`: whether `uid=` owns every file. The default is on except for root.
+    pub idmap_user: Option<bool>,
+    /// `compat32`: keep numbers within the range of 32-bit programs.
+    pub compat32: bool,
+    /// `hide_shares`: keep `/Shared` out of the root's listing.
+    pub hide_shares: bool,
+    /// `share_dirs`: show the owner's link to a share as a directory.
+    pub share_dirs: bool,
+    /// `notify`: give inotify events for other clients' changes.
+    pub notify: bool,
+    /// `metrics=`: where to serve Prometheus metrics.
+    pub metrics: Option<std::net::SocketAddr>,
     /// `remount`: change `ro`/`rw` of an existing mount.
     pub remount: bool,
     /// Unknown options that were skipped because of `mount -s`.
     pub skipped: Vec<String>,
+}
+
+/// SELinux contexts by option name, for the kernel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Labels(BTreeMap<&'static str, String>);
+
+impl Labels {
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        self.0.iter().map(|(name, label)| (*name, label.as_str()))
+    }
+
+    /// Text to append to other options. The quotes protect the commas between categories.
+    pub fn to_options(&self) -> String {
+        self.iter().flat_map(|(name, label)| [",", name, "=\"", label, "\""]).collect()
+    }
 }
 
 /// Why an option is invalid.
@@ -132,13 +162,15 @@ impl MountOptions {
     /// Parses a further `-o` text, which overrides these options. With `sloppy`, unknown options go to `skipped`
     /// instead of failing.
     pub fn add(&mut self, text: &OsStr, sloppy: bool) -> Result<(), OptionError> {
-        split_unquoted(text)?.iter().try_for_each(|option| self.add_one(option, sloppy))
-    }
-
-    fn add_one(&mut self, option: &[u8], sloppy: bool) -> Result<(), OptionError> {
-        match self.set(option) {
-            Err(OptionError::Unknown(name)) if sloppy => self.skipped.push(name),
-            other => other?,
+        for option in split_unquoted(text)? {
+            match self.set(&option) {
+                Err(OptionError::Unknown(name)) if sloppy => self.skipped.push(name),
+                other => other?,
+            }
+        }
+        if self.idmap_user == Some(true) {
+            // Any local user's setuid file would run as the mapped owner.
+            self.suid = Some(false);
         }
         Ok(())
     }
@@ -178,6 +210,16 @@ impl MountOptions {
             ("password_file", value(&self.password_file)),
             ("credential", value(&self.credential)),
             ("config", value(&self.config)),
+            ("hide_shares", flag(self.hide_shares)),
+            ("share_dirs", flag(self.share_dirs)),
+            ("notify", flag(self.notify)),
+            ("offline_reads", flag(self.offline_reads)),
+            ("compat32", flag(self.compat32)),
+            ("idmap", self.idmap_user.map(|is_user| if is_user { "user" } else { "none" }.to_owned())),
+            ("metrics", self.metrics.map(|address| address.to_string())),
+            ("prefix", self.prefix.clone()),
+            ("bwlimit", (self.bwlimit != Rate::default()).then(|| self.bwlimit.to_string())),
+            ("at", self.at.clone()),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }
@@ -259,8 +301,37 @@ impl MountOptions {
             b"credential" => self.credential = Some(path("credential", value)?),
             b"config" => self.config = Some(path("config", value)?),
             b"remount" => self.remount = flag("remount", value, true)?,
+            b"prefix" => {
+                let allowed = "NAME of up to 200 of A-Z a-z 0-9 . _ -";
+                self.prefix = Some(checked("prefix", value, allowed, |prefix| check_prefix(prefix).is_ok())?);
+            }
+            b"idmap" => {
+                let map = checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))?;
+                self.idmap_user = Some(map == "user");
+            }
+            b"compat32" => self.compat32 = flag("compat32", value, true)?,
+            b"hide_shares" => self.hide_shares = flag("hide_shares", value, true)?,
+            b"share_dirs" => self.share_dirs = flag("share_dirs", value, true)?,
+            b"notify" => self.notify = flag("notify", value, true)?,
+            b"offline_reads" => self.offline_reads = flag("offline_reads", value, true)?,
+            b"metrics" => {
+                let address = checked("metrics", value, "PORT or IP:PORT", |text| parse_address(text).is_ok())?;
+                self.metrics = parse_address(&address).ok();
+            }
+            b"bwlimit" => {
+                let allowed = "RATE of at least 1K bytes per second, like 500K or 2M, or 0 for no limit";
+                let rate = checked("bwlimit", value, allowed, |text| text.parse::<Rate>().is_ok())?;
+                self.bwlimit = rate.parse().unwrap_or_default();
+            }
+            b"at" => self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?),
             _ if is_ignored_option(name) => {}
-            _ => return Err(OptionError::Unknown(text(name))),
+            _ => {
+                let label = LABELS.into_iter().find(|label| label.as_bytes() == name);
+                let name = label.ok_or_else(|| OptionError::Unknown(text(name)))?;
+                let is_valid = |label: &str| label.chars().all(|c| c.is_ascii_alphanumeric() || "_:.,-".contains(c));
+                let allowed = "CONTEXT, like system_u:object_r:nfs_t:s0";
+                self.labels.0.insert(name, checked(name, value, allowed, is_valid)?);
+            }
         }
         Ok(())
     }
@@ -340,6 +411,16 @@ fn required_value<'a>(
     allowed: &'static str,
 ) -> Result<&'a [u8], OptionError> {
     value.filter(|value| !value.is_empty()).ok_or(OptionError::NeedsValue { name, allowed })
+}
+
+fn checked(
+    name: &'static str,
+    value: Option<&[u8]>,
+    allowed: &'static str,
+    is_valid: impl Fn(&str) -> bool,
+) -> Result<String, OptionError> {
+    let value = text(required_value(name, value, allowed)?);
+    if is_valid(&value) { Ok(value) } else { Err(OptionError::BadValue { name, value, allowed }) }
 }
 
 fn id(name: &'static str, value: Option<&[u8]>, look_up: fn(&str) -> Option<u32>) -> Result<u32, OptionError> {

@@ -44,9 +44,6 @@ pub struct Supervisor {
     pid: u32,
 }
 
-#[doc(hidden)]
-pub use Supervisor as Guardian;
-
 /// The process in which [`Supervisor::fork_successor`] has returned.
 #[derive(Debug)]
 pub enum Role {

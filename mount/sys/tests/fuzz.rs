@@ -1,7 +1,7 @@
 //! Fuzzes the parsers of mount options and sources.
 
 use kfs_support::fuzz::run;
-use kfs_sys::options::{ExtraOptions, MountOptions, Source};
+use kfs_sys::options::{MountOptions, Source};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
@@ -23,9 +23,7 @@ fn mount_options() {
         let input = choices.mutate(sample.join(",").as_bytes());
         let parse = |is_sloppy| {
             let mut options = MountOptions::default();
-            ExtraOptions::default()
-                .add(&mut options, OsStr::from_bytes(&input), is_sloppy)
-                .map(|()| options.of_daemon())
+            options.add(OsStr::from_bytes(&input), is_sloppy).map(|()| options.of_daemon())
         };
         let (strict, sloppy) = (parse(false), parse(true));
         match &strict {

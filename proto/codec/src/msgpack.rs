@@ -14,7 +14,6 @@ use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, Visitor};
 /// Why bytes are not a value of the expected type.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct Error(Box<str>);
 
 type Result<T> = std::result::Result<T, Error>;

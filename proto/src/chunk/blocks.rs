@@ -16,7 +16,6 @@ const _: () = assert!(MAX_BLOCKS <= u128::BITS as usize);
 
 /// Some blocks of a chunk, one bit each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct BlockSet(u128);
 
 impl BlockSet {
@@ -57,7 +56,6 @@ impl BlockSet {
 
 /// The hashes of all blocks of a chunk that has at least two.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct BlockHashes {
     chunk_bytes: usize,
     hashes: Vec<ChainingValue>,

@@ -24,7 +24,6 @@ static AES_CTR: LazyLock<Cipher> =
 
 /// How a chunk stores its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Encoding {
     Raw,
     /// The byte ranges of its zstd frames.
@@ -54,7 +53,6 @@ impl Encoding {
 
 /// Authenticated blocks of one chunk.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Excerpt {
     /// Runs of adjacent blocks, each with its offset in the chunk.
     runs: Vec<(usize, Bytes)>,

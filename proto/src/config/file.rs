@@ -1,6 +1,6 @@
 //! Parses one TOML configuration file. An unknown key or a wrong type is an error that names its line.
 
-use super::{ConfigError, Options, SERVER_METRICS, java, value};
+use super::{ConfigError, Options, java, value};
 use crate::log::kafka::policy::TopicOption;
 use crate::log::kafka::{self, properties};
 use std::collections::BTreeMap;
@@ -62,8 +62,7 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
                         "data" => options.server.data = Some(entry.path()?),
                         "key_file" => options.server.key_file = Some(entry.path()?),
                         "metrics" => {
-                            let address = entry.parsed("an address", crate::metrics::parse_address)?;
-                            options.kafka.0.insert(SERVER_METRICS.to_owned(), address.to_string());
+                            options.server.metrics = Some(entry.parsed("an address", crate::metrics::parse_address)?)
                         }
                         _ => return Err(entry.unknown(SERVER)),
                     }

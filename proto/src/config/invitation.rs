@@ -7,7 +7,7 @@ mod pem;
 #[cfg(test)]
 mod tests;
 
-use super::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, file};
+use super::{Config, Options, Properties, check_brokers, check_prefix, file};
 use crate::keys::{self, KeyFileError};
 use crate::log::kafka::{KafkaSettings, check_property, properties};
 use crate::message::UserName;
@@ -69,7 +69,6 @@ pub struct Invitation {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum InvitationError {
     #[error("cannot use the invitation {path:?}: {}", escape_controls(reason))]
     Unusable { path: PathBuf, reason: String },
@@ -199,7 +198,7 @@ fn client_settings(server: &KafkaSettings, file: Option<&Path>) -> Result<(Strin
     let Options { brokers, prefix, kafka: Properties(mut kafka), server: server_table, .. } =
         file::read(file).map_err(|error| error.to_string())?;
     // The comparison below misses the server's login if this command runs with another one.
-    if server_table != ServerOptions::default() {
+    if server_table.data.is_some() || server_table.key_file.is_some() {
         return Err(format!("{} has a [server] table; give a file with the clients' own Kafka login", file.display()));
     }
     if prefix.is_some_and(|prefix| prefix != server.prefix) {

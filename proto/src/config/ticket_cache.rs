@@ -19,7 +19,6 @@ pub unsafe fn enable() {
 }
 
 /// Undoes [`enable`], so that the configuration can be loaded again while other threads run.
-#[doc(hidden)]
 pub fn disable() {
     MAY_SET_VARIABLE.store(false, Ordering::Relaxed);
 }

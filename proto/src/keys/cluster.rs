@@ -50,14 +50,12 @@ impl ClusterKey {
     }
 
     /// The same cluster's key with a new secret. The OPAQUE setup stays, because every credential depends on it.
-    #[doc(hidden)]
     pub fn successor(&self) -> ClusterKey {
         let replaced = Some((self.id(), self.generation().saturating_add(1)));
         ClusterKey { secret: Key::random(), replaced, ..self.clone() }
     }
 
     /// How often the secret has been replaced.
-    #[doc(hidden)]
     pub fn generation(&self) -> u32 {
         self.replaced.map_or(0, |(_, generation)| generation)
     }

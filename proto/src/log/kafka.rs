@@ -33,7 +33,6 @@ mod pool;
 mod produce;
 mod producer;
 pub(crate) mod properties;
-#[doc(hidden)]
 pub mod publisher;
 mod query;
 mod reader;

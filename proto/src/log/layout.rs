@@ -10,7 +10,6 @@ use std::str::FromStr;
 
 /// The partition counts of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Layout {
     /// 177 partitions.
     #[default]

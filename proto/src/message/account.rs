@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 /// Each request can also get [`AccountResponse::Pending`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum AccountRequest {
     /// → `Devices`.
     Devices,
@@ -55,7 +54,6 @@ impl AccountRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum CredentialChange {
     /// Adds a device or replaces the password. Needs a password login.
     Register(NewCredential),
@@ -65,7 +63,6 @@ pub enum CredentialChange {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum AccountResponse {
     Done,
     /// Send the same request again shortly.
@@ -104,7 +101,6 @@ impl AccountResponse {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Device {
     pub name: String,
     /// `None` if the device has not logged in since machine version 2, or the broker has no clock.
@@ -124,7 +120,6 @@ impl Device {
 
 /// The ticket and keys with which a client opens one session in a share.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ShareLogin {
     /// Without the user's keys and the server's time, which the home login has given.
     pub done: LoginDone,
@@ -142,7 +137,6 @@ impl ShareLogin {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum AccountRefusal {
     #[error("no such user")]
     NoSuchUser,

@@ -21,7 +21,6 @@ impl Author {
 
 /// The known authors of a [`Version`](super::Version).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VersionAuthors {
     /// Who created the inode, or last changed its content or entries.
     pub written_by: Option<Author>,

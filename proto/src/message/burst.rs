@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// During a burst the server may send a *flush request*: an invalidation of no leases. The session confirms it after
 /// all changes that it has completed locally, and keeps its delegations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Burst {
     /// Starts or renews the burst. `dir` is the directory of the latest create.
     Renew {

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DeviceAction {
     pub time: Time,
     /// The path of the affected share. `None` for the user's own files or account.
@@ -17,7 +16,6 @@ pub struct DeviceAction {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum ActionKind {
     DeletedSnapshot {
         name: String,

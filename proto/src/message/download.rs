@@ -19,7 +19,6 @@ impl Download {
 /// A [`Download`] that may ask for only some blocks. The payload of the reply is then an [`Excerpt`](crate::chunk::Excerpt),
 /// or still the whole chunk: a server of version 0.1.0 ignores the field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PartialDownload {
     pub chunks: Vec<ChunkName>,
     /// Empty for whole chunks.
@@ -59,7 +58,6 @@ pub enum Served {
 /// Replaces a [`Served`] body if the chunk is still in the log, and the server is on its way there. The client requests
 /// the chunk again, and counts this reply as progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Delayed {
     pub delayed: ChunkName,
 }

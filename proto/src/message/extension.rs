@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 /// The body of a `Request` frame that carries an extension.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Envelope {
     /// Decides ordering, retries and queueing. It must not be a session operation, nor `local` except with
     /// [`Extension::Reserved`].
@@ -34,7 +33,6 @@ impl Envelope {
 /// The server executes a resent call again, so calls are idempotent. Clients journal no extension but
 /// [`Extension::Reserved`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Extension {
     /// Call: versions, snapshots and retention.
     History(HistoryRequest),
@@ -91,7 +89,6 @@ impl Extension {
 
 /// The result of a call. It is the payload of a reply with the outcome `Done`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Response {
     History(HistoryResponse),
     Feed(FeedResponse),

@@ -12,7 +12,6 @@ use std::str::FromStr;
 /// Except for `Writing` and the `Abandoned` kinds, the first request starts the namespace's feed, and a session that
 /// has sent one gets no more leases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum FeedRequest {
     /// → `Head`, if the feed contains `since`.
     Head { since: Option<FeedCursor> },
@@ -53,7 +52,6 @@ impl FeedRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum FeedResponse {
     Head {
         cursor: FeedCursor,
@@ -83,7 +81,6 @@ pub enum FeedResponse {
 
 /// The state of a file that a mount has written and not yet closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UnclosedFile {
     pub kind: WriteKind,
     /// The time since `kind` last changed.
@@ -100,7 +97,6 @@ impl UnclosedFile {
 
 /// A file has the greatest kind among its writes since the last close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum WriteKind {
     Append,
     Create,
@@ -142,7 +138,6 @@ impl FromStr for FeedCursor {
 
 /// A change, with the paths that were valid when it happened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Change {
     pub cursor: FeedCursor,
     pub time: Time,

@@ -17,7 +17,6 @@ impl MarkId {
 
 /// A point in the log at which the server can show the whole tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mark {
     pub id: MarkId,
     /// The mark shows all changes before this position.
@@ -36,7 +35,6 @@ impl Mark {
 
 /// Selects a mark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum When {
     Now,
     /// The last mark that shows no later change.
@@ -48,7 +46,6 @@ pub enum When {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum HistoryRequest {
     /// → `Mark`, or `NotFound`. Sets a mark if the current tree is selected and has none.
     Resolve(When),
@@ -101,7 +98,6 @@ impl HistoryRequest {
 
 /// A page may be empty; a listing continues from `next` until that is `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum HistoryResponse {
     Mark(Mark),
     Versions { versions: Vec<Version>, next: Option<Position> },
@@ -130,7 +126,6 @@ impl FileIdentity {
 
 /// One of the inodes that a file has had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Relative {
     pub ino: Ino,
     pub file: FileIdentity,
@@ -153,7 +148,6 @@ impl Relative {
 
 /// A directory entry that has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FormerEntry {
     pub name: Name,
     /// The inode at the last mark that shows the entry.
@@ -170,7 +164,6 @@ impl FormerEntry {
 
 /// A state of an inode that is the same at all marks from `first` to `last`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Version {
     pub first: Mark,
     pub last: Mark,
@@ -188,7 +181,6 @@ impl Version {
 
 /// A named mark that never expires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Snapshot {
     pub name: String,
     pub mark: Mark,
@@ -206,7 +198,6 @@ impl Snapshot {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HistoryUsage {
     /// History that can expire: its rows and the content that they reference.
     pub bytes: u64,
@@ -226,7 +217,6 @@ pub struct HistoryUsage {
 
 /// The effects of the owner's limit and protection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HistoryStatus {
     /// The history of the owner's home and shares, which have one limit.
     pub owner_bytes: u64,
@@ -239,7 +229,6 @@ pub struct HistoryStatus {
 /// How the server bounds protected history, which it cannot thin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum HistoryPressure {
     #[default]
     Normal,
@@ -259,7 +248,6 @@ impl fmt::Display for HistoryPressure {
 
 /// The marks that expired before their retention time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EarlyExpiry {
     pub marks: u64,
     /// When and why the last one expired.
@@ -275,7 +263,6 @@ impl EarlyExpiry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExpiryReason {
     Limit,
     LowDisk,
@@ -292,7 +279,6 @@ impl fmt::Display for ExpiryReason {
 
 /// The inode that a name must refer to for a conditional change to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Expected {
     Absent,
     Inode { ino: Ino, version: Position },

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// Describes the request's payload, which is the whole file as one encrypted chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct InitialContent {
     /// At most [`INLINE_BYTES`](crate::chunk::INLINE_BYTES).
     pub size: u32,

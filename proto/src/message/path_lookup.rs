@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// → `Entry` of the last name, or `Extents` if it is read. If the path ends at a symlink or does not exist, → `Listing`
 /// of the names that were found, in the order of the path and with the symlink's target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PathLookup {
     pub dir: Ino,
     /// From one to [`PathLookup::MAX_NAMES`].

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// Identifies one pass of copying a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CopyPass {
     pub dir: Ino,
     pub share: NamespaceId,
@@ -21,7 +20,6 @@ impl CopyPass {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Relocate {
     /// Modifier of the carrier: starts watching the tree for changes, and cancels the directory's earlier pass.
     /// `linked` lists the tree's inodes that have no `Attr::parent`. `Stale` if the tree has already moved.
@@ -48,7 +46,6 @@ impl Relocate {
 
 /// Finds out whether moving a tree would do harm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Preflight {
     /// Measures how much deleting these inodes would add to history, from byte `from` of the first inode. → `Cost`.
     Measure { inodes: Vec<Ino>, from: u64 },
@@ -73,7 +70,6 @@ impl Preflight {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum PreflightResponse {
     Done,
     Cost(RelocationCost),
@@ -81,7 +77,6 @@ pub enum PreflightResponse {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RelocationCost {
     /// The growth of history, not counting the inodes' names.
     pub history_bytes: u64,

@@ -9,7 +9,6 @@ use std::fmt;
 
 /// A user's access to a namespace. Each role includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Role {
     Reader,
     Writer,
@@ -34,7 +33,6 @@ impl fmt::Display for Role {
 
 /// A share as one user sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ShareInfo {
     pub namespace: NamespaceId,
     /// The user in the share's path, who created it. See [`ShareInfo::current_owner`].
@@ -99,7 +97,6 @@ impl ShareInfo {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Member {
     pub user: UserKey,
     pub role: Role,
@@ -119,7 +116,6 @@ impl Member {
 
 /// Identifies a user. The name alone does not, because a removed user's name can be used again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UserKey {
     pub name: UserName,
     pub home: NamespaceId,

@@ -20,6 +20,9 @@ pub struct StateCopyRequest {
     /// The id of the pinned checkpoints, from `Begun`. `Begin` ignores it.
     pub hold: u64,
     pub what: StateCopyPart,
+    /// How many consecutive pages the source may send. It sends at least one.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub pages: u32,
 }
 
 /// The requested part of a state copy. A cursor names the last item received; an empty cursor starts at the beginning.

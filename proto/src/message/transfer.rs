@@ -8,7 +8,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ShareTransfer {
     pub share: NamespaceId,
     /// The transfer fails if the share has changed since.
@@ -20,7 +19,6 @@ pub struct ShareTransfer {
 
 /// The keys of an owner who received the share, and so cannot derive them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OwnerKeys {
     /// For the owner's clients that predate transfers. `SetMembers` must renew it with the other entries.
     pub entry: Member,
@@ -33,7 +31,6 @@ pub struct OwnerKeys {
 
 /// Shows the new owner who sent a share's secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum TransferProof {
     /// The recipient must still check that the key in `user` is that user's.
     Giver {

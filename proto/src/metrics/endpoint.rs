@@ -29,7 +29,6 @@ pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// An open port.
-#[non_exhaustive]
 pub struct Endpoint(TcpListener);
 
 impl Endpoint {

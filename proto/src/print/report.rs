@@ -30,7 +30,6 @@ enum Status {
 
 /// Why a doctor exits with 1.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReportError {
     #[error("problems found: {0}")]
     Problems(usize),

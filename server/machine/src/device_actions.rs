@@ -95,7 +95,6 @@ fn list_key(by: &Caller, kind: &ActionKind) -> Option<Vec<u8>> {
         ActionKind::LeftShare { .. } => 6,
         ActionKind::DeletedShare => 7,
         ActionKind::RevokedDevice { .. } => 8,
-        _ => 0,
     };
     Some(device_prefix(by.home, device).bytes(&[number]).done())
 }

@@ -12,9 +12,6 @@ use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerR
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-#[doc(hidden)]
-pub use PartitionProgress as Progressed;
-
 /// A server without a heartbeat for this long counts as down. It exceeds the idle heartbeat interval.
 const DOWN_AFTER_MS: i64 = 15_000;
 

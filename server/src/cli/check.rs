@@ -39,7 +39,7 @@ pub(super) struct Directory {
 impl Directory {
     /// The directory and its key file, from the flags and the configuration.
     pub fn resolve(&self) -> anyhow::Result<(PathBuf, Option<PathBuf>)> {
-        let server = ServerOptions { data: self.data.clone(), key_file: self.key_file.clone() };
+        let server = ServerOptions { data: self.data.clone(), key_file: self.key_file.clone(), metrics: None };
         let config = Config::load(&Options { config: self.config.clone(), server, ..Options::default() })?;
         let Some(data) = config.server.data else {
             bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");

@@ -9,7 +9,6 @@ use proto::outln;
 
 /// `revoke` is a positional argument, so that connection flags may come before or after it.
 #[derive(clap::Args)]
-#[non_exhaustive]
 pub struct DeviceArgs {
     /// Revoke a device, wait for its sessions to end, and show its destructive actions [default: list the devices].
     #[arg(value_name = "revoke", value_parser = ["revoke"], hide_possible_values = true, requires = "device")]

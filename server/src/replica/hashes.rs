@@ -3,9 +3,6 @@
 use proto::message::Progress;
 use std::collections::{BTreeMap, VecDeque};
 
-#[doc(hidden)]
-pub use HashMismatch as Differs;
-
 /// Hashes kept for each partition: those of the last 65,536 records.
 const MAX_RECENT_HASHES: usize = 1024;
 

@@ -5,9 +5,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-#[doc(hidden)]
-pub use ReplyBuffer as Unsaid;
-
 /// The buffer's limits, over all partitions.
 const MAX_ENTRIES: usize = 65_536;
 const MAX_BYTES: usize = 32 << 20;

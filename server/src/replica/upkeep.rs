@@ -9,11 +9,6 @@ use proto::message::Progress;
 use proto::planted::{Bug, planted};
 use std::collections::BTreeMap;
 
-#[doc(hidden)]
-pub use ClusterState as Known;
-#[doc(hidden)]
-pub use DueTasks as Due;
-
 /// The interval between warnings about servers that prevent trimming.
 const WARN_EVERY_MS: u64 = 3_600_000;
 

@@ -5,27 +5,14 @@
 //! payload.
 
 use crate::packs::NeededChunks;
-use proto::ServerId;
 use proto::message::{StateCopyPart, StateCopyReply};
 use proto::seal::{Key, hash_of};
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) const MAX_PAGES: u32 = 32;
 /// Batches stay about this short, well below the timeout of a request.
 pub(super) const BATCH_TIME: Duration = Duration::from_secs(1);
-
-/// A [`StateCopyRequest`](proto::message::StateCopyRequest) with a field that older servers ignore.
-#[derive(Serialize, Deserialize)]
-pub(super) struct BatchPull {
-    pub of: ServerId,
-    pub bulk_partition: u32,
-    pub hold: u64,
-    pub what: StateCopyPart,
-    #[serde(default)]
-    pub pages: u32,
-}
 
 /// The piece after this page, unless the receiver must decide. `present` holds the request's chunk fingerprints.
 pub(super) fn successor(piece: &StateCopyPart, page: &StateCopyReply, present: &[u8]) -> Option<StateCopyPart> {
@@ -106,15 +93,16 @@ impl Batch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::ServerId;
     use proto::message::StateCopyRequest;
 
     #[test]
-    fn older_servers_understand_requests_and_are_understood() {
+    fn older_servers_are_understood() {
         let (of, what) = (ServerId([1; 16]), StateCopyPart::Content { after: None });
-        let new = BatchPull { of, bulk_partition: 2, hold: 3, what: what.clone(), pages: 8 };
-        let old: StateCopyRequest = proto::msgpack::decode(&rmp_serde::to_vec_named(&new).unwrap()).unwrap();
-        assert_eq!(old, StateCopyRequest { of, bulk_partition: 2, hold: 3, what });
-        assert_eq!(proto::msgpack::decode::<BatchPull>(&rmp_serde::to_vec_named(&old).unwrap()).unwrap().pages, 0);
+        let old = StateCopyRequest { of, bulk_partition: 2, hold: 3, what, pages: 0 };
+        let encoded = rmp_serde::to_vec_named(&old).unwrap();
+        assert!(!encoded.windows(5).any(|bytes| bytes == b"pages"));
+        assert_eq!(proto::msgpack::decode::<StateCopyRequest>(&encoded).unwrap(), old);
         let mut batch = Batch::new([0; 32], 8, Instant::now());
         assert!(batch.accept([1; 32], &[]) && !batch.announces([2; 32]) && !batch.accept([2; 32], &[]));
     }

@@ -4,7 +4,7 @@
 //! retained for it. A marker file keeps any server from starting in the directory until the copy is complete and
 //! durable.
 
-use super::pipeline::{self, Batch, BatchPull};
+use super::pipeline::{self, Batch};
 use super::{PARTITION, content, head, pull_context, pulled_context};
 use crate::admin::servers::{Role, ServerStatus};
 use crate::admin::{self, Admin, AdminError};
@@ -20,7 +20,9 @@ use kfs_machine::{Machine, counted_chunk};
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
 use proto::log::{Consumer, Log, LogError, Start, Topic};
-use proto::message::{Heartbeat, PinnedCheckpoint, Progress, ServerRecord, StateCopyPart, StateCopyReply};
+use proto::message::{
+    Heartbeat, PinnedCheckpoint, Progress, ServerRecord, StateCopyPart, StateCopyReply, StateCopyRequest,
+};
 use proto::seal::{SealError, open, random, seal};
 use proto::{Epoch, RunId, ServerId};
 use std::collections::BTreeSet;
@@ -28,11 +30,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
-
-#[doc(hidden)]
-pub use CopyStats as Taken;
-#[doc(hidden)]
-pub use StateCopyError as SnapshotError;
 
 /// A request is retried after this time, or after twice the previous request's duration if that is longer. The source
 /// serves every retry in turn, so early retries slow it down.
@@ -534,7 +531,7 @@ impl PullClient {
             retention.report_if_due().await;
         }
         self.number += 1;
-        let pull = BatchPull { of: self.of, bulk_partition: self.bulk_partition, hold: self.hold, what, pages };
+        let pull = StateCopyRequest { of: self.of, bulk_partition: self.bulk_partition, hold: self.hold, what, pages };
         let head = head(Kind::Read, self.epoch, self.sender, self.number);
         let sealed = seal(&self.cluster.admin_key(), &head, &pull_context(), &pull, payload);
         let record = sealed.map_err(|error: SealError| self.unusable(&error.to_string()))?.record;

@@ -1,6 +1,6 @@
 //! The source side of a state copy. Standbys serve copies too, which spares the active server.
 
-use super::pipeline::{self, BATCH_TIME, BatchPull, MAX_PAGES};
+use super::pipeline::{self, BATCH_TIME, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
 use crate::backup_age;
 use crate::data::salvage;
@@ -90,7 +90,8 @@ pub(crate) async fn serve(source: CopySource, mut pulls: mpsc::Receiver<Frame>) 
                 continue;
             }
         };
-        let Ok(pull) = open::<BatchPull>(&source.maintenance.cluster.admin_key(), &frame, &pull_context()) else {
+        let Ok(pull) = open::<StateCopyRequest>(&source.maintenance.cluster.admin_key(), &frame, &pull_context())
+        else {
             continue;
         };
         let pull = pull.body;
@@ -105,7 +106,7 @@ pub(crate) async fn serve(source: CopySource, mut pulls: mpsc::Receiver<Frame>) 
 }
 
 impl CopySource {
-    async fn send_batch(&self, transfers: &mut Vec<Transfer>, frame: &Frame, pull: BatchPull) {
+    async fn send_batch(&self, transfers: &mut Vec<Transfer>, frame: &Frame, pull: StateCopyRequest) {
         let (sender, number, present) = (frame.header().sender, frame.header().number, frame.payload());
         // A repeated request gets one page, because its first batch may only be late.
         let mut pages_left = 1;

@@ -8,9 +8,6 @@ use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase};
 use std::path::Path;
 use std::sync::Arc;
 
-#[doc(hidden)]
-pub use PinnedCheckpoint as HeldRows;
-
 /// Bytes of rows that one transaction writes.
 const WRITE_BYTES: usize = 8 << 20;
 

@@ -1,7 +1,7 @@
 //! Large directories: every entry is listed once, found, and removed.
 
 use crate::{mounted, shared};
-use mount::client::CallError;
+use kfs_client::CallError;
 use proto::message::{Delete, Op, Outcome, Upload, View};
 use proto::{Ino, Name};
 use std::collections::HashSet;

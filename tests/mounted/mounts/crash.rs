@@ -4,7 +4,7 @@ use crate::executable;
 use harness::cluster::{Mount, READY_BOUND, is_mounted, is_root};
 use harness::tree::{self, Random};
 use harness::{Cluster, command, run, sh};
-use mount::client::unheld_journals;
+use kfs_client::unheld_journals;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::Write;
@@ -536,7 +536,7 @@ fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
     cluster.start_server().unwrap();
 
     let (second, back) = (cluster.mount("damaged").unwrap(), cluster.dir().join("back"));
-    let kept = mount::client::set_aside(&journals).unwrap().remove(0);
+    let kept = kfs_client::set_aside(&journals).unwrap().remove(0);
     let kfs = |command: &str, path: &Path| cluster.kfs("damaged", &[command]).arg(path).finish();
     let failures = [kfs("flush", second.path()), kfs("recover", &back)].map(|run| format!("{:#}", run.unwrap_err()));
     for message in failures.into_iter().chain([kfs("status", second.path()).unwrap().text()]) {

@@ -3,7 +3,7 @@
 use crate::executable;
 use bytes::Bytes;
 use harness::Cluster;
-use mount::client::{Client, JournalConfig, RequestOptions};
+use kfs_client::{Client, JournalConfig, RequestOptions};
 use proto::chunk::ValuePurpose;
 use proto::message::{AttrChange, FallocateHow, FileKind, NewInode, Op, Owner, Piece, Source, Upload, WriteAt};
 use proto::{Ino, Name, SessionId};

@@ -6,7 +6,7 @@ use harness::broker::Broker;
 use harness::cluster::{Mount, READY_BOUND};
 use harness::tree::Random;
 use harness::{Cluster, run, sh};
-use mount::client::{JournalConfig, RequestOptions};
+use kfs_client::{JournalConfig, RequestOptions};
 use proto::message::{Delete, Op};
 use proto::{Name, SessionId};
 use std::fs;

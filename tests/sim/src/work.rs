@@ -563,7 +563,7 @@ fn not_changed(error: &FsError) -> Found {
 
 /// Converts the error of any other operation on `ino` into a result for the checker.
 fn failed(ino: u64, error: &FsError) -> Found {
-    match i32::from(error.errno()) {
+    match error.errno() {
         libc::ESTALE => Found::Inode { ino, entry: None },
         libc::EISDIR | libc::ENOTDIR | libc::EINVAL => Found::Failed(Failure::OtherKind(ino)),
         _ => Found::Failed(failure(error)),
@@ -571,7 +571,7 @@ fn failed(ino: u64, error: &FsError) -> Found {
 }
 
 fn failure(error: &FsError) -> Failure {
-    match (error, i32::from(error.errno())) {
+    match (error, error.errno()) {
         (_, libc::ETIMEDOUT) => Failure::NoAnswer,
         (_, libc::EDQUOT | libc::ENOSPC) => Failure::NoRoom,
         (FsError::Call(CallError::ChunkMissing { .. }), _) => Failure::NoContent,

@@ -8,6 +8,9 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use kfs_machine::effect::Effect;
+use kfs_machine::kv::Kv;
+use kfs_machine::{Machine, seal_ticket};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
@@ -17,14 +20,11 @@ use proto::message::{
 };
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{
-    Epoch, IncarnationId, Ino, LogTime, Name, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId, Time,
+    Epoch, Ino, LogTime, Name, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId, Time,
 };
 use serde::Serialize;
 use server::disk::Disk;
-use server::machine::effect::Effect;
-use server::machine::kv::Kv;
-use server::machine::{Machine, seal_ticket};
-use server::store::{Checkpoint, PartitionStore, Written};
+use server::store::{Checkpoint, PartitionStore, WrittenCheckpoint};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -117,8 +117,8 @@ struct World {
     key: Key,
     offset: u64,
     number: u64,
-    pushes: Vec<PushNo>,
-    writing: Option<Receiver<Result<(Written, Duration)>>>,
+    pushes: Vec<NotificationNo>,
+    writing: Option<Receiver<Result<(WrittenCheckpoint, Duration)>>>,
     checkpointed: Instant,
     random: u64,
     phase: Phase,
@@ -175,7 +175,7 @@ impl World {
             from: None,
             uploads_lost: false,
         };
-        let head = head(Kind::Server, NamespaceId(0), IncarnationId::random().0, 0);
+        let head = head(Kind::Server, NamespaceId(0), RunId::random().0, 0);
         let key = world.cluster.server_key(EPOCH);
         let sealed = seal(&key, &head, &context(Direction::ServerToLog), &ServerBody { record }, &[])?;
         world.apply(sealed.record)?;

@@ -9,9 +9,9 @@ use super::{
 use crate::run::Scratch;
 use crate::tree::Random;
 use anyhow::{Context, Result, ensure};
-use mount::client::{Client, ClientConfig, JournalConfig, Secret};
-use mount::fs::{Fs, LockCall, ROOT};
-use mount::tier::{DiskCache, DiskCacheConfig};
+use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_fs::disk_cache::{DiskCache, DiskCacheConfig};
+use kfs_fs::{Fs, LockCall, ROOT};
 use proto::log::altered::Altered;
 use proto::log::memory::MemoryLog;
 use proto::log::{Log, Topic};

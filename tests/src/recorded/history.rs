@@ -2,7 +2,7 @@
 
 use super::{Node, client_config, filesystem, tree, wait_limit};
 use anyhow::{Context, Result, bail, ensure};
-use mount::client::{Client, ClientConfig, ExtensionError};
+use kfs_client::{Client, ClientConfig, ExtensionError};
 use proto::log::Log;
 use proto::message::{
     Extension, FileKind, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, Snapshot, UserName, When,

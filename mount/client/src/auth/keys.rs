@@ -71,7 +71,6 @@ impl ContentKeys {
     }
 
     /// Identifies the namespace among all clusters. It survives a password reset.
-    #[doc(hidden)]
     pub fn fingerprint(&self) -> String {
         self.newest().fingerprint()
     }

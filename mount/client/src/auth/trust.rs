@@ -29,7 +29,6 @@ pub struct Trust {
 }
 
 /// The key that a client of a share uses.
-#[non_exhaustive]
 pub struct ShareKey {
     /// The share's path, quoted for a shell.
     pub path: String,

@@ -18,10 +18,10 @@ use futures_util::future::try_join;
 use proto::frame::{Frame, Kind, frames};
 use proto::log::connection::Backoff;
 use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
-use proto::message::{Answer, PushBody, Refusal, Response, ShareInfo};
+use proto::message::{NotificationBody, Refusal, Reply, Response, ShareInfo};
 use proto::mutex::lock;
 use proto::seal::{Context, Direction, Opened, open};
-use proto::{PushNo, RequestNo, inline, task};
+use proto::{NotificationNo, RequestNo, inline, task};
 use routes::{Route, Routes};
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -113,14 +113,14 @@ impl Inbox {
         let (announcement, no_request) = ShareInfo::ANNOUNCEMENT;
         match header.kind {
             Kind::Answer if header.number == announcement.0 => {
-                open::<Answer>(&link.key, frame, &context(Some(no_request))).ok()?;
+                open::<Reply>(&link.key, frame, &context(Some(no_request))).ok()?;
                 self.context.notify_share_change();
                 None
             }
             Kind::Answer => {
                 let hash = awaited?;
                 let context = context(Some(hash));
-                let reply = match open::<Answer>(&link.key, frame, &context) {
+                let reply = match open::<Reply>(&link.key, frame, &context) {
                     Ok(Opened { body, .. }) => body,
                     Err(error) => self.decrypt_session_end(link, frame, &context).or_else(|| {
                         self.context.skip_invalid_record(&error);
@@ -132,10 +132,10 @@ impl Inbox {
                 self.context.counters.replies.fetch_add(1, Ordering::Relaxed);
                 Some(Incoming::Reply { number: RequestNo(header.number), hash, reply, payload })
             }
-            Kind::Push => match open::<PushBody>(&link.key, frame, &context(None)) {
+            Kind::Push => match open::<NotificationBody>(&link.key, frame, &context(None)) {
                 Ok(Opened { body, .. }) => {
                     self.context.counters.notifications.fetch_add(1, Ordering::Relaxed);
-                    Some(Incoming::Notification(PushNo(header.number), body))
+                    Some(Incoming::Notification(NotificationNo(header.number), body))
                 }
                 Err(error) => {
                     self.context.skip_invalid_record(&error);
@@ -147,8 +147,8 @@ impl Inbox {
     }
 
     /// A server without the session's key reports its end under the chunk key, which authenticates no other reply.
-    fn decrypt_session_end(&self, link: &Link, frame: &Frame, context: &Context) -> Option<Answer> {
-        let reply = open::<Answer>(&link.chunk_key, frame, context).ok()?.body;
+    fn decrypt_session_end(&self, link: &Link, frame: &Frame, context: &Context) -> Option<Reply> {
+        let reply = open::<Reply>(&link.chunk_key, frame, context).ok()?.body;
         matches!(reply.result, Err(Refusal::SessionEnded)).then_some(reply)
     }
 }

@@ -14,7 +14,6 @@ impl Client {
     }
 
     /// Bytes per second; 0 is unlimited.
-    #[doc(hidden)]
     pub fn bwlimit(&self) -> u64 {
         self.inner.bandwidth.up.rate().unwrap_or(0)
     }
@@ -39,7 +38,6 @@ impl Client {
     }
 
     /// How many connections share the downloads.
-    #[doc(hidden)]
     pub fn download_connections(&self) -> usize {
         self.inner.context.config.log.link_status().extra_download_connections.max(1)
     }

@@ -26,7 +26,6 @@ const VOLATILE_INLINE_BYTES: usize = 64 << 10;
 /// The result of [`start`].
 pub type Started<T> = BoxFuture<'static, Result<T, CallError>>;
 
-#[non_exhaustive]
 pub struct SealedPiece {
     pub piece: Piece,
     /// The hash of the encrypted content.

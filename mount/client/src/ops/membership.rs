@@ -120,13 +120,11 @@ impl Client {
     }
 
     /// [`Client::accept_share_key`], but only for the key with this fingerprint.
-    #[doc(hidden)]
     pub async fn confirm_share_key(&self, share: NamespaceId, fingerprint: &str) -> Result<(), AccountError> {
         self.inner.account.accept_key(share, Some(fingerprint)).await
     }
 
     /// `None` at home.
-    #[doc(hidden)]
     pub fn share_key(&self) -> Option<ShareKey> {
         self.inner.context.identity.trust.describe(self.namespace(), self.keys().fingerprint())
     }

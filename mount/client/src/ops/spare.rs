@@ -1,8 +1,8 @@
 //! Keeps what a create and its writes need to complete locally: an inode number, quota and journal space.
 
-use crate::{Client, QuotaHold};
+use crate::Client;
 use proto::clock::monotonic_ms;
-use proto::message::{PerResource, Resource};
+use proto::message::Resource;
 
 /// The least time that must be left of the leases. An active session renews them with twice that left.
 const LEASE_MARGIN_MS: u64 = 2_000;
@@ -19,7 +19,6 @@ impl Client {
     }
 
     /// Whether there is no quota, or one with room for all that [`Client::keep_spare`] reserves.
-    #[doc(hidden)]
     pub fn is_far_from_quota(&self) -> bool {
         Resource::ALL.into_iter().all(|of| self.inner.quota.has_allowance(of))
     }
@@ -48,18 +47,12 @@ impl Client {
             && !self.inner.is_journal_nearly_full()
     }
 
-    pub fn hold_quota(&self, bytes: u64) -> QuotaHold {
-        self.inner.quota.hold(bytes)
-    }
-
-    /// [`Client::free_unused`], but keeps what [`Client::keep_spare`] reserves and the bytes under a [`QuotaHold`].
-    /// Returns the number of the latter.
-    pub fn free_unheld(&self) -> u64 {
-        let free = |of| {
+    /// [`Client::free_unused`], but keeps what [`Client::keep_spare`] reserves.
+    pub fn free_surplus(&self) {
+        for of in Resource::ALL.into_iter().filter(|of| self.is_limited(*of)) {
             self.inner.session.release_now();
-            self.inner.quota.return_unheld(of)
-        };
-        PerResource::of(|of| if self.is_limited(of) { free(of) } else { 0 }).bytes
+            self.inner.quota.return_surplus(of);
+        }
     }
 
     fn has_spare_ino(&self) -> bool {

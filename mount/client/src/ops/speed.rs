@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// The key `speed` of a status. Bytes are those of the records of the home and all shares, after compression.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Speed {
     /// Of the home's latest request. `None` while offline, and before a session's first reply.
     round_trip_ms: Option<u64>,

@@ -36,7 +36,7 @@ impl Client {
         self.wait(online, wait_limit).await
     }
 
-    /// [`Client::submit_with`] for a caller that waits for the reply, or else calls [`Client::withdraw`].
+    /// [`Client::submit_on`] without content, for a caller that waits for the reply or calls [`Client::withdraw`].
     pub fn submit_awaited(&self, options: RequestOptions, op: Op, reservation: Option<Reservation>) -> Submitted {
         let submit = || self.inner.session.submit_awaited(op, Bytes::new(), options);
         let Some(reservation) = reservation else { return submit() };

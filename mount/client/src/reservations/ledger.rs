@@ -102,10 +102,6 @@ impl Ledger {
         !self.limited || self.free >= amount
     }
 
-    pub(crate) fn free(&self) -> u64 {
-        self.free
-    }
-
     /// Frees an amount whose change was dropped before submission, or needs no additional space.
     pub(crate) fn put_back(&mut self, amount: u64) {
         self.taken -= amount;
@@ -184,25 +180,24 @@ impl Ledger {
         if self.free > 0 || self.is_requesting { self.amount_to_keep(Keep::Taken) } else { None }
     }
 
-    /// [`Ledger::return_unused`], but keeps up to `held` free, or the allowance if that is more.
-    pub(crate) fn return_above(&mut self, held: u64) -> Option<u64> {
-        let held = held.max(self.allowance);
-        if held == 0 {
+    /// [`Ledger::return_unused`], but keeps the allowance.
+    pub(crate) fn return_surplus(&mut self) -> Option<u64> {
+        if self.allowance == 0 {
             return self.return_unused();
         }
-        (self.free > held && !self.is_requesting).then(|| {
-            self.free = held;
-            held + self.taken
+        (self.free > self.allowance && !self.is_requesting).then(|| {
+            self.free = self.allowance;
+            self.allowance + self.taken
         })
     }
 
-    /// [`Ledger::return_above`], unless anything was taken since the last check. Also returns whether to check again.
-    pub(crate) fn return_if_idle(&mut self, held: u64) -> (Option<u64>, bool) {
+    /// [`Ledger::return_surplus`], unless anything was taken since the last check. Also returns whether to check again.
+    pub(crate) fn return_if_idle(&mut self) -> (Option<u64>, bool) {
         if std::mem::take(&mut self.used) || self.is_requesting {
             return (None, true);
         }
         self.extra = 0;
-        (self.return_above(held), self.free > 0 && held > 0)
+        (self.return_surplus(), false)
     }
 
     fn amount_to_keep(&mut self, report: Keep) -> Option<u64> {
@@ -257,26 +252,13 @@ mod tests {
         l.limit();
         l.begin_request(10);
         l.finish_request(10, 50, true);
-        assert_eq!(l.return_if_idle(0), (None, true));
-        assert_eq!(l.return_if_idle(0), (Some(10), false));
+        assert_eq!(l.return_if_idle(), (None, true));
+        assert_eq!(l.return_if_idle(), (Some(10), false));
         assert_eq!(l.return_unused(), None);
         l.begin_request(10);
         assert_eq!(l.return_unused(), None, "a request is in flight");
         assert_eq!(l.finish_request(10, 50, true), (10, Some(20)));
         assert!(!l.take(1));
-    }
-
-    #[test]
-    fn a_held_amount_outlasts_idleness_but_not_a_recall() {
-        let mut l = Ledger::new(Resource::Bytes);
-        l.limit();
-        l.begin_request(10);
-        l.finish_request(10, 50, true);
-        l.spend(10);
-        l.return_if_idle(15);
-        assert_eq!([(); 2].map(|()| l.return_if_idle(15)), [(Some(15), true), (None, true)]);
-        assert!(l.has_free(15) && !l.has_free(16));
-        assert_eq!(l.return_unused(), Some(0));
     }
 
     #[test]
@@ -289,7 +271,7 @@ mod tests {
         assert!(l.is_refill_due());
         assert_eq!(l.begin_refill(), ReserveRequest { keep: 0, need: 0, extra: 100 });
         l.finish_request(0, 100, true);
-        assert_eq!([(); 2].map(|()| l.return_if_idle(0).0), [None, None]);
+        assert_eq!([(); 2].map(|()| l.return_if_idle().0), [None, None]);
         assert!(l.take(90));
         l.spend(25);
         assert!(!l.is_refill_due());

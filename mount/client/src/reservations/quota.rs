@@ -13,7 +13,7 @@ use proto::clock::monotonic_ms;
 use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
 use proto::mutex::lock;
 use proto::task;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -22,35 +22,10 @@ use tokio::sync::{oneshot, watch};
 const IDLE_AFTER: Duration = Duration::from_millis(500);
 /// How often a mount in use asks for the rest of its allowance. The request takes the place of a lease renewal.
 const RETRY_INTERVAL: Duration = Duration::from_millis(3500);
-/// Bounds what the holds of the released API keep.
-const MAX_HELD_BYTES: u64 = 64 << 20;
 
 pub struct Quota {
     session: Arc<Session>,
     resources: PerResource<ResourceState>,
-    /// The sum of all [`QuotaHold`]s.
-    held_bytes: Arc<AtomicU64>,
-}
-
-/// Keeps reserved bytes from being returned as idle, until it is dropped. Another session can still recall them.
-pub struct QuotaHold {
-    bytes: u64,
-    sum: Arc<AtomicU64>,
-}
-
-impl QuotaHold {
-    /// Ends the hold of bytes that have been written.
-    pub fn release(&mut self, bytes: u64) {
-        let bytes = bytes.min(self.bytes);
-        self.bytes -= bytes;
-        self.sum.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
-
-impl Drop for QuotaHold {
-    fn drop(&mut self) {
-        self.release(self.bytes);
-    }
 }
 
 /// A resource's ledger, and the lock that allows one reservation request at a time.
@@ -79,7 +54,7 @@ impl Quota {
             watched: false.into(),
             changes: watch::Sender::new(()),
         };
-        let quota = Arc::new(Quota { session, resources: PerResource::of(state), held_bytes: Arc::default() });
+        let quota = Arc::new(Quota { session, resources: PerResource::of(state) });
         quota.session.set_quota_listener(Arc::<Quota>::downgrade(&quota));
         quota
     }
@@ -111,35 +86,25 @@ impl Quota {
         !ledger.is_limited() || ledger.allowance > 0 && !ledger.is_short()
     }
 
-    pub fn hold(&self, bytes: u64) -> QuotaHold {
-        self.held_bytes.fetch_add(bytes, Ordering::Relaxed);
-        QuotaHold { bytes, sum: Arc::clone(&self.held_bytes) }
-    }
-
-    fn held(&self, of: Resource) -> u64 {
-        if of == Resource::Bytes { self.held_bytes.load(Ordering::Relaxed).min(MAX_HELD_BYTES) } else { 0 }
-    }
-
-    /// Whether `amount` is reserved and unused, beside what is held.
+    /// Whether `amount` is reserved and unused.
     pub fn has_spare(&self, of: Resource, amount: u64) -> bool {
-        self.ledger(of).has_free(amount + self.held(of))
+        self.ledger(of).has_free(amount)
     }
 
     /// Makes [`Quota::has_spare`] hold, as far as the server grants it.
     pub async fn reserve_spare(self: &Arc<Self>, of: Resource, amount: u64) {
         if !self.has_spare(of, amount)
-            && let Ok(Reserved { taken, .. }) = self.reserve(of, amount + self.held(of), true).await
+            && let Ok(Reserved { taken, .. }) = self.reserve(of, amount, true).await
         {
             self.put_back(of, taken);
         }
     }
 
-    /// Returns the unused reservation, except the allowance and what is held. Gives the held amount that remains.
-    pub fn return_unheld(&self, of: Resource) -> u64 {
+    /// Returns the unused reservation, except the allowance.
+    pub fn return_surplus(&self, of: Resource) {
         let mut ledger = self.ledger(of);
-        let keep = ledger.return_above(self.held(of));
+        let keep = ledger.return_surplus();
         self.report_kept(of, keep);
-        ledger.free().min(self.held(of))
     }
 
     /// Submits a request that has taken `amount` from the reservation.
@@ -258,7 +223,7 @@ impl Quota {
                 tokio::time::sleep(IDLE_AFTER).await;
                 let Some(quota) = quota.upgrade() else { return };
                 let mut ledger = quota.ledger(of);
-                let (keep, keeps_watching) = ledger.return_if_idle(quota.held(of));
+                let (keep, keeps_watching) = ledger.return_if_idle();
                 quota.report_kept(of, keep);
                 if !keeps_watching {
                     quota.resources[of].watched.store(false, Ordering::Release);

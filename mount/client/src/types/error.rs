@@ -83,7 +83,6 @@ impl CallError {
 
 /// Why an extended request failed.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ExtensionError {
     #[error(
         "the cluster does not support this request, which needs a later machine version; upgrade all servers and run \
@@ -105,7 +104,6 @@ impl From<CallError> for ExtensionError {
 
 /// Why a request about credentials or shares failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AccountError {
     #[error(transparent)]
     Refused(#[from] AccountRefusal),

@@ -95,7 +95,6 @@ impl From<ExtensionError> for SessionError {
         match error {
             ExtensionError::Call(error) => error.into(),
             ExtensionError::Unsupported => SessionError::caused(Cause::OldServers, error),
-            _ => SessionError::caused(Cause::Other, error),
         }
     }
 }

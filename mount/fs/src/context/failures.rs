@@ -167,7 +167,6 @@ impl Losses {
     }
 
     /// What [`Self::take_unreported`] would return.
-    #[doc(hidden)]
     pub fn unreported(&self) -> Vec<String> {
         lock(&self.notes).unreported()
     }
@@ -214,7 +213,7 @@ impl Losses {
 pub fn lost(ino: Ino, error: &FsError) -> FsError {
     match error {
         FsError::Lost { .. } => error.clone(),
-        _ => FsError::Lost { ino: ino.0, reason: error.to_string(), errno: i32::from(error.errno()) },
+        _ => FsError::Lost { ino: ino.0, reason: error.to_string(), errno: error.errno() },
     }
 }
 

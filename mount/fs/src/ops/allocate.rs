@@ -156,7 +156,7 @@ impl Fs {
         let copied = copy(&mut take)?;
         if copied.is_none() {
             // A copy on the server cannot use what has just been reserved.
-            client.free_unheld();
+            client.free_surplus();
         }
         Ok(copied)
     }

@@ -71,16 +71,6 @@ impl Fs {
         &self,
         ino: u64,
         keeps_setid: impl FnOnce() -> bool,
-        timeout: &WaitLimit,
-    ) -> Result<(), FsError> {
-        self.disarm_as(ino, keeps_setid, |_| true, timeout).await
-    }
-
-    /// [`Fs::disarm`] for a caller that may be outside the file's group.
-    pub async fn disarm_as(
-        &self,
-        ino: u64,
-        keeps_setid: impl FnOnce() -> bool,
         is_in_group: impl FnOnce(u32) -> bool,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
@@ -101,17 +91,6 @@ impl Fs {
     /// Extends a setattr to clear setuid and setgid. A chown always clears them, and an empty `set` is `chown(-1, -1)`.
     /// A truncation clears them as a write does. The kernel removes capabilities itself.
     pub async fn disarming(
-        &self,
-        ino: u64,
-        set: SetAttr,
-        keeps_setid: impl FnOnce() -> bool,
-        timeout: &WaitLimit,
-    ) -> Result<SetAttr, FsError> {
-        self.disarming_as(ino, set, keeps_setid, |_| true, timeout).await
-    }
-
-    /// [`Fs::disarming`] for a caller that may be outside the file's group.
-    pub async fn disarming_as(
         &self,
         ino: u64,
         set: SetAttr,

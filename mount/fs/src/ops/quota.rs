@@ -74,7 +74,7 @@ impl Fs {
             self.reserve_exactly(ino, Resource::Bytes, bytes, timeout).await?.ok_or(FsError::QuotaExceeded)?;
             // A large range must not keep other clients from the quota.
             if bytes > self.config().dirty_bytes {
-                self.client().free_unheld();
+                self.client().free_surplus();
             }
         }
         Ok(())

@@ -32,13 +32,11 @@ impl Fs {
     }
 
     /// The key `memory_cache` of a mount's status. It covers the home and all shares.
-    #[doc(hidden)]
     pub fn memory_cache_status(&self) -> MemoryCacheStatus {
         self.volume().chunks().cache_status()
     }
 
     /// Tells whether downloads are so slow that the kernel should read little ahead.
-    #[doc(hidden)]
     pub fn watch_thin_link(&self) -> tokio::sync::watch::Receiver<bool> {
         self.volume().chunks().watch_thin_link()
     }

@@ -51,7 +51,7 @@ impl Fs {
     /// The namespace's usage. Without a quota, a reply is reused for a second. The last reply is also used while the
     /// server is unreachable, so programs that query every mount do not hang.
     pub async fn statfs(&self, timeout: &WaitLimit) -> Result<Statfs, FsError> {
-        self.client().free_unheld();
+        self.client().free_surplus();
         let is_fresh = lock(&self.inner.statfs.0).fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
         let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
         if let Some(statfs) = lock(&self.inner.statfs.0).value.filter(|_| is_fresh && !is_limited) {

@@ -74,7 +74,7 @@ async fn acls_follow_the_mode_on_every_mount() {
     assert!(fs.getxattr(file.ino, ACCESS, &p).await.is_err());
     assert_eq!(fs.getattr(file.ino, &p).await.expect("is there").mode, 0o770);
 
-    let errno = |result: Result<(), kfs_fs::error::FsError>| i32::from(result.expect_err("is refused").errno());
+    let errno = |result: Result<(), kfs_fs::error::FsError>| result.expect_err("is refused").errno();
     assert_eq!(errno(fs.set_acl(file.ino, AclKind::Access, b"\x02\0\0\0x", |_| true, &p).await), libc::EINVAL);
     assert_eq!(errno(fs.set_acl(file.ino, AclKind::Access, b"\x03\0\0\0", |_| true, &p).await), libc::EOPNOTSUPP);
 }

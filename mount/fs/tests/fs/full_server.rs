@@ -51,7 +51,7 @@ async fn a_writer_with_more_unstored_content_than_it_retains_gets_enospc_and_can
                 break error;
             }
         };
-        assert_eq!(i32::from(error.errno()), libc::ENOSPC);
+        assert_eq!(error.errno(), libc::ENOSPC);
         assert!(fs.read(handle, 3 << 20, 100, &wait_limit()).await.expect("reads") == content[3 << 20..][..100]);
         close(&fs, handle).await;
         fs.unlink(ROOT, b"large", &wait_limit()).await.expect("deletes");

@@ -177,12 +177,12 @@ async fn attributes_and_extended_attributes_are_kept() {
         [(&b"system.other"[..], libc::EOPNOTSUPP), (b"none", libc::EOPNOTSUPP), (b"user.", libc::EINVAL)]
     {
         let set = fs.setxattr(file.ino, name, b"", XattrHow::Set, &p).await;
-        assert_eq!(i32::from(set.expect_err("no such namespace").errno()), errno);
+        assert_eq!(set.expect_err("no such namespace").errno(), errno);
         let got = fs.getxattr(file.ino, name, &p).await;
-        assert_eq!(i32::from(got.expect_err("no such namespace").errno()), errno);
+        assert_eq!(got.expect_err("no such namespace").errno(), errno);
     }
     let unlabelled = fs.getxattr(file.ino, b"security.selinux", &p).await.expect_err("has no label");
-    assert_eq!(i32::from(unlabelled.errno()), libc::EOPNOTSUPP, "or `ls -l` asks for each file");
+    assert_eq!(unlabelled.errno(), libc::EOPNOTSUPP, "or `ls -l` asks for each file");
     for name in [&b"trusted.t"[..], b"security.s", b"security.selinux"] {
         fs.setxattr(file.ino, name, b"", XattrHow::Set, &p).await.expect("sets");
     }

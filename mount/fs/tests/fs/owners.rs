@@ -52,7 +52,7 @@ async fn an_unprivileged_mount_allows_no_other_owner() {
         [SetAttr { uid: Some(0), ..SetAttr::default() }, SetAttr { uid: Some(99), gid: Some(8), ..SetAttr::default() }]
     {
         let error = unprivileged.setattr(file.ino, set, p).await.expect_err("somebody else");
-        assert_eq!(i32::from(error.errno()), libc::EPERM, "{set:?}");
+        assert_eq!(error.errno(), libc::EPERM, "{set:?}");
     }
     let own = SetAttr { uid: Some(7), gid: Some(8), ..SetAttr::default() };
     assert_eq!(owner(&unprivileged.setattr(file.ino, own, p).await.expect("it is its own")), (7, 8));

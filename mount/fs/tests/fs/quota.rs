@@ -33,7 +33,7 @@ pub async fn write(fs: &Fs, handle: u64, offset: u64, data: &[u8]) -> (usize, Op
 }
 
 fn is_quota(error: Option<FsError>) -> bool {
-    error.is_some_and(|error| i32::from(error.errno()) == libc::EDQUOT)
+    error.is_some_and(|error| error.errno() == libc::EDQUOT)
 }
 
 pub async fn close(fs: &Fs, handle: u64) {
@@ -197,7 +197,7 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     assert_eq!(statfs(&one).await.inodes_used, 99);
     other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect("there is room again");
     let exists = other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect_err("is there");
-    assert_eq!(i32::from(exists.errno()), libc::EEXIST, "what is there needs no room");
+    assert_eq!(exists.errno(), libc::EEXIST, "what is there needs no room");
     other.sync_all(Duration::from_secs(60)).await.expect("is acknowledged");
     assert_eq!(statfs(&one).await.inodes_used, 100);
     let third = cluster.fs().await;

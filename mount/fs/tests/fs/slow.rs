@@ -102,7 +102,7 @@ async fn the_buffer_is_bounded_for_tiny_writes_too() {
         let wait_limit = WaitLimit::within(Duration::from_secs(1));
         for number in 0..200_000 {
             if let Err(error) = fs.write(handle, 2 * number, b"x", &wait_limit).await {
-                assert_eq!(i32::from(error.errno()), libc::ETIMEDOUT, "{error}");
+                assert_eq!(error.errno(), libc::ETIMEDOUT, "{error}");
                 assert_eq!(fs.dirty_bytes() as u64, number);
                 return;
             }

@@ -11,7 +11,6 @@ const MAX_NAMED: usize = 10;
 
 /// All text is escaped for terminals.
 #[derive(Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Question {
     pub kind: String,
     pub reason: String,

@@ -23,9 +23,6 @@ pub struct WaitingMount {
     pub why: String,
 }
 
-#[doc(hidden)]
-pub use WaitingMount as Waits;
-
 /// A waiting mount's status file, which is removed on drop.
 #[derive(Debug)]
 pub struct Note {

@@ -170,3 +170,24 @@ fn bad_sources_say_what_to_write() {
         assert!(message.contains(says), "{bad}: {message}");
     }
 }
+
+#[test]
+fn prefix_and_contexts_are_parsed_beside_other_options() {
+    let options = parse(r#"prefix=team.a,context="u:r:t:s0:c1,c2",ro"#).unwrap();
+    assert_eq!((options.prefix.as_deref(), options.read_only), (Some("team.a"), Some(true)));
+    assert_eq!(options.labels.to_options(), r#",context="u:r:t:s0:c1,c2""#);
+    for bad in [
+        "prefix",
+        "prefix=a/b",
+        "context=",
+        "context=a\\b",
+        "contexts=a",
+        "idmap",
+        "idmap=file",
+        "compat32=1",
+        "bwlimit",
+        "bwlimit=500",
+    ] {
+        assert!(parse(bad).is_err(), "{bad}");
+    }
+}

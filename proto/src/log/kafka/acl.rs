@@ -7,7 +7,6 @@ use std::fmt;
 
 /// The programs that use a Kafka principal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// `kfs-server` with all its commands.
     Server,

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 /// A topic setting that is not as kfs needs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Issue {
     pub topic: String,
     /// `None` if the topic's settings cannot be read.
@@ -27,7 +26,6 @@ pub struct Issue {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Severity {
     Advisory,
     /// The setting can lose data, and the operator has accepted that.

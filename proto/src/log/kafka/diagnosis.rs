@@ -15,7 +15,6 @@ const MAX_LISTED_PARTITIONS: usize = 8;
 
 /// A partition that is unavailable or lacks replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Fault {
     pub topic: Topic,
     pub partition: u32,
@@ -29,7 +28,6 @@ pub struct Fault {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Cause {
     NoLeader,
     /// Fewer replicas are in sync than `min.insync.replicas`.

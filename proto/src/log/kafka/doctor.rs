@@ -5,7 +5,6 @@ mod connection;
 mod link;
 mod listener;
 
-#[doc(hidden)]
 pub use connection::test_connection;
 
 use super::acl::{self, Operation, Resource, Role};
@@ -18,7 +17,6 @@ use connection::{connect, unverified_by};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeMap;
 
-#[doc(hidden)]
 pub const FIX_BROKERS: &str = "check `brokers`, DNS and the firewall, that security.protocol in [kafka] matches the \
                            broker's listener, and that this address is below the broker's max.connections.per.ip";
 const FIX_REPLICAS: &str = "ask the Kafka team to restore those brokers, or to move the replicas to others";

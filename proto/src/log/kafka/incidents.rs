@@ -21,7 +21,6 @@ static FAULT: Latest<()> = Latest(Mutex::new(None));
 
 /// A broker delayed a client that exceeded its quota.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Throttle {
     pub client_id: String,
     pub delay_ms: i64,
@@ -38,7 +37,6 @@ pub fn last_throttle() -> Option<(Throttle, Duration)> {
 }
 
 /// Whether a quota currently delays any consumer of this process.
-#[doc(hidden)]
 pub fn is_reading_throttled() -> bool {
     READING.delay().is_some()
 }

@@ -23,7 +23,6 @@ pub(super) type TopicConfig = Vec<(&'static str, String)>;
 
 /// A key of `[topics]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TopicOption {
     /// Replicas of each partition.
     Replication,

@@ -39,12 +39,6 @@ impl KafkaSettings {
         self
     }
 
-    /// Changes nothing: [`super::incidents`] always learns of throttling.
-    #[doc(hidden)]
-    pub fn with_throttle_reports(self) -> Self {
-        self
-    }
-
     /// Saves the cluster's brokers in `file`, and tries those if the configured ones are down.
     pub fn with_broker_cache(mut self, file: &Path) -> Self {
         self.properties.extend(file.to_str().map(|file| (BROKER_CACHE.to_owned(), file.to_owned())));

@@ -36,7 +36,6 @@ impl Accounts {
         let (id, new) = match change {
             CredentialChange::Register(new) => (new.id.clone(), Some(new)),
             CredentialChange::Revoke { device } => (CredentialId::Device(device), None),
-            _ => return,
         };
         let is_added = user.credential(&id).is_none();
         user.credentials.retain(|old| old.id != id);
@@ -106,7 +105,6 @@ impl StoredUser {
                     CredentialId::Device(_) => Ok(true),
                 }?
             }
-            _ => return Err(AccountRefusal::Invalid),
         };
         if is_needed && seen != self.seen { Err(AccountRefusal::Conflict) } else { Ok(is_needed) }
     }

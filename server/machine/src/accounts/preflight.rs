@@ -52,7 +52,6 @@ impl Preflights {
                 let search = self.0.get(&txn.ctx.by).ok_or(Refusal::Conflict)?;
                 Ok(PreflightResponse::Writers(search.files.iter().copied().collect()))
             }
-            _ => Err(Refusal::NotUnderstood),
         }
     }
 

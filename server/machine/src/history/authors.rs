@@ -44,12 +44,12 @@ pub(super) fn file_of_other_writer(txn: &mut Transaction, op: &Op) -> Option<Ino
 pub(super) fn version_authors(rows: &mut Rows, inode: &InodeRow, path: &[DirentRow]) -> VersionAuthors {
     let writer = inode.writer.map(|writer| writer.author);
     let placements = path.iter().filter(|entry| entry.begin.at > inode.attr.version && entry.named_by != writer);
-    let mut authors = VersionAuthors::default();
-    authors.written_by = author_named(rows, writer);
-    authors.others_at = inode.writer.and_then(|writer| writer.others_at);
-    authors.placed_by =
-        author_named(rows, placements.max_by_key(|entry| entry.begin.at).and_then(|entry| entry.named_by));
-    authors
+    VersionAuthors {
+        written_by: author_named(rows, writer),
+        others_at: inode.writer.and_then(|writer| writer.others_at),
+        placed_by: author_named(rows, placements.max_by_key(|entry| entry.begin.at).and_then(|entry| entry.named_by)),
+        ..VersionAuthors::default()
+    }
 }
 
 pub(super) fn author_named(rows: &mut Rows, id: Option<AuthorId>) -> Option<Author> {

@@ -208,7 +208,6 @@ pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
         }),
         When::Snapshot(name) => snapshots::snapshot_named(txn, name).map(|snapshot| snapshot.mark),
         When::Legacy(at) => legacy_mark(txn, Position { partition: txn.ctx.at.partition, ..*at }),
-        _ => None,
     }
 }
 

@@ -65,7 +65,6 @@ impl Retention {
                 self.release_holds_before(txn, sessions, horizon);
                 self.clean_up(txn);
             }
-            _ => return Err(Refusal::NotUnderstood),
         }
         self.history_usage(txn).map(HistoryResponse::Usage)
     }
@@ -73,13 +72,15 @@ impl Retention {
     pub(super) fn history_usage(&self, txn: &mut Transaction) -> Result<HistoryUsage, Refusal> {
         let namespace: NamespaceRow = txn.rows.get(&namespace_key(txn.ctx.namespace)).ok_or(Refusal::Stale)?;
         let timeline = txn.timeline();
-        let mut usage = HistoryUsage::default();
-        usage.bytes = namespace.history_bytes.saturating_sub(timeline.pinned_bytes);
-        usage.pinned_bytes = timeline.pinned_bytes;
-        usage.limit_bytes = history::history_limit(txn);
-        usage.retention_ms = history::retention_ms(txn);
-        usage.oldest = history::oldest_time(txn);
-        usage.is_freeing = self.state.cleanups.contains_key(&txn.ctx.namespace);
+        let mut usage = HistoryUsage {
+            bytes: namespace.history_bytes.saturating_sub(timeline.pinned_bytes),
+            pinned_bytes: timeline.pinned_bytes,
+            limit_bytes: history::history_limit(txn),
+            retention_ms: history::retention_ms(txn),
+            oldest: history::oldest_time(txn),
+            is_freeing: self.state.cleanups.contains_key(&txn.ctx.namespace),
+            ..HistoryUsage::default()
+        };
         if txn.ctx.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
             status.owner_bytes = history::user_history_bytes(txn);

@@ -72,7 +72,6 @@ fn describe(me: &UserName, action: &DeviceAction) -> (String, String) {
         ActionKind::RevokedDevice { device } => {
             (format!("revoked the device {}", word(device.as_bytes())), "undo, on that device: kfs login".to_owned())
         }
-        _ => (format!("changed {path}"), CHECK.to_owned()),
     }
 }
 

@@ -23,7 +23,6 @@ impl Description {
                 .with("members", list(members, |member| format!("{}:{}", member.user.name, member.role).into())),
             AccountRequest::DeleteShare { share } => Description::new("delete-share").with("share", share.0),
             AccountRequest::TransferShare(transfer) => share_transfer(transfer),
-            _ => Description::new("account"),
         }
     }
 
@@ -89,7 +88,6 @@ fn credential_change(change: &CredentialChange) -> Description {
     let (what, credential) = match change {
         CredentialChange::Register(new) => ("register", new.id.to_string()),
         CredentialChange::Revoke { device } => ("revoke-device", device.clone()),
-        _ => return Description::new("change-credential"),
     };
     Description::new(what).with("credential", credential.escape_debug().to_string())
 }

@@ -152,7 +152,7 @@ impl Work {
             // The writes may be unacknowledged, so the writer stays registered for good.
             Err(error) => {
                 // The reservation may have been lost with the log.
-                if i32::from(error.errno()) == libc::EDQUOT && self.history.lock().log_lost.is_none() {
+                if error.errno() == libc::EDQUOT && self.history.lock().log_lost.is_none() {
                     self.history.violated(format!("the quota is told of after the write: {error}"));
                 }
                 failed(ino, error)

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use harness::Cluster;
 use harness::quantile::quantile;
-use mount::client::Client;
+use kfs_client::Client;
 use proto::Name;
 use proto::message::{Extension, FileKind, HistoryRequest, Op, RenameHow, Upload, View, When};
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use harness::Cluster;
 use harness::broker::Broker;
 use harness::tree::Random;
-use mount::client::{CallError, Client};
+use kfs_client::{CallError, Client};
 use proto::message::{FileKind, NewInode, Op, Outcome, Owner, Upload, View};
 use proto::{Ino, Name};
 use std::path::Path;

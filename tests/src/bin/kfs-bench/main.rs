@@ -33,7 +33,7 @@ use clap::{Parser, Subcommand};
 use harness::broker::Broker;
 use harness::quantile::median;
 use harness::{Cluster, Mount};
-use mount::client::Client;
+use kfs_client::Client;
 use proto::Ino;
 use proto::message::{Op, View};
 use std::os::unix::fs::MetadataExt;
@@ -314,7 +314,7 @@ fn time_getattrs(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
                 for _ in 0..10 * getattrs / WINDOW {
                     client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await?;
                 }
-                Ok::<_, mount::client::CallError>(())
+                Ok::<_, kfs_client::CallError>(())
             });
         }
         while let Some(done) = tasks.join_next().await {

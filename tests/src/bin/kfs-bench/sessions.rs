@@ -6,7 +6,7 @@ use super::{WARM_UP, at_least, executable, median};
 use anyhow::Result;
 use harness::Cluster;
 use harness::broker::Broker;
-use mount::client::Client;
+use kfs_client::Client;
 use proto::message::{FileKind, Op, View};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;

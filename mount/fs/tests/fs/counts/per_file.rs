@@ -75,7 +75,7 @@ async fn settle(fs: &Fs) {
 }
 
 fn is_quota(error: &FsError) -> bool {
-    i32::from(error.errno()) == libc::EDQUOT
+    error.errno() == libc::EDQUOT
 }
 
 #[kfs_macros::simulated_test]

@@ -52,7 +52,7 @@ fn a_dropped_write_fails_close_and_one_fsync_but_no_later_write_and_no_reader() 
             gap.write(&[0; BLOCK_BYTES]).await;
             fs.flush(File::open(&laptop, "file").await.handle, p).await.expect("only reads");
             for _ in 0..2 {
-                assert_eq!(i32::from(gap.close().await.expect_err("has a gap").errno()), libc::ETIMEDOUT);
+                assert_eq!(gap.close().await.expect_err("has a gap").errno(), libc::ETIMEDOUT);
             }
             fs.fsync(gap.file.handle, p).await.expect_err("has a gap");
             gap.write(b"the log recovers").await;

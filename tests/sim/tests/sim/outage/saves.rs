@@ -178,7 +178,7 @@ impl Scenario {
                 program.perform(*step).await
             };
             let result = tokio::join!(biased; outage, call).1;
-            results.push(result.as_ref().map_or_else(|error| error.errno().into(), |()| 0));
+            results.push(result.as_ref().map_or_else(|error| error.errno(), |()| 0));
             if result.is_err() && !matches!(step, BufferedWrite(_)) {
                 break;
             }

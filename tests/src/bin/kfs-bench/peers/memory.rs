@@ -11,8 +11,8 @@ use fuser::{
 };
 use harness::command;
 use harness::run::Scratch;
-use mount::sys::attach::attach;
-use mount::sys::options::MountOptions;
+use kfs_sys::attach::attach;
+use kfs_sys::options::MountOptions;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::io;
