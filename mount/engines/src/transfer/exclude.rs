@@ -144,7 +144,7 @@ impl Pattern {
         Ok(())
     }
 
-    /// Whether it is an absolute path that leads into the source only through a wildcard, as `/home/**/*.key` does.
+    /// Whether it is an absolute path that leads into the source only through a wildcard, as `/users/**/*.key` does.
     fn has_wildcard_above(&self, root: &Root) -> bool {
         let (Some(Part::Name(first, _)), [top, _, ..]) = (self.parts.first(), &root.absolute[..]) else { return false };
         let enters = |len: usize| fits(&self.parts[..len], &root.absolute) && !self.selects_all(&self.parts[len..]);
@@ -182,7 +182,7 @@ impl Pattern {
         // A single name without an anchor follows rsync's rule for the source's name.
         let is_full_path = start == 0 && !path.is_empty() || start == 1 && path.len() > 1;
         let (head, rest) = self.parts[start..].split_at_checked(path.len()).filter(|_| is_full_path)?;
-        // `/home/*/.ssh` is meant for the source `/home/me`, and `src/*/.env` for `src/app`.
+        // `/users/*/.ssh` is meant for the source `/users/me`, and `src/*/.env` for `src/app`.
         let is_meant = is_absolute || root.path.is_relative() || !root.is_only_dir;
         let wildcard = Some(path.len()).filter(|len| *len > 1 && is_meant);
         let is_spelled = |(number, (part, name)): (usize, (&Part, &Name))| match part {
@@ -353,9 +353,9 @@ mod tests {
             text.parse::<Pattern>().unwrap().check(&Root::remote(source.as_ref(), true, 1)).is_ok()
         };
         assert!(!check("app/.env", "srv/app/") && check("app/.env", "srv/app"));
-        assert!(!check("/home/**/*.key", "/home/me") && !check("/home/*/app/.env", "/home/me/app"));
-        for text in ["/home/*/.ssh", "/home/me/**/*.key", "/home/**", "./home/**/*.key", "/home/other/x"] {
-            assert!(check(text, "/home/me"), "{text}");
+        assert!(!check("/users/**/*.key", "/users/me") && !check("/users/*/app/.env", "/users/me/app"));
+        for text in ["/users/*/.ssh", "/users/me/**/*.key", "/users/**", "./users/**/*.key", "/users/other/x"] {
+            assert!(check(text, "/users/me"), "{text}");
         }
         assert!(check("**/app/.env", "app/") && check("app/*", "app/") && !matches("**/app/.env", "app/", 1, ".env"));
     }
