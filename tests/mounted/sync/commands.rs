@@ -187,8 +187,8 @@ fn a_busy_log_delays_no_flush_or_snapshot() {
     user.pair(&["a"]);
     let _syncer = user.keep_syncing("a");
     let mut log = fs::File::options().append(true).open(user.home.join("a/log")).unwrap();
-    let script = "echo flushed >>log; kfs flush . --timeout 60s; kfs cat /s/log | grep -c flushed
-        echo kept >>log; kfs snapshot create busy; kfs cat --at busy /s/log | grep -c kept";
+    let script = "echo flushed >>log; kfs flush . --timeout 60s; kfs cat --at now log | grep -c flushed
+        echo kept >>log; kfs snapshot create busy; kfs cat --at busy log | grep -c kept";
     std::thread::scope(|scope| {
         let commands = scope.spawn(|| user.in_folder(script));
         while !commands.is_finished() {

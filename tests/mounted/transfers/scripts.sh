@@ -167,7 +167,7 @@ differs was-dir remote-only was-dir/f differs was-file"
     same "$(k cat --at now /put/same) $(k ls --deleted /put/sub)" 'src/same old'
 
     # Neither a source nor the command's credential counts as an extra file.
-    k cp -rT --delete /cp/was-file /cp
+    k cp -rT --delete --yes /cp/was-file /cp
     same "$(fetch /cp)" 'f was-file/f'
     cp credential get/secret
     k get -rT --delete /cp get
@@ -184,7 +184,7 @@ differs was-dir remote-only was-dir/f differs was-file"
     rm -r late/{extra,swapped}
     files late/swapped
     chmod 0 late/swapped
-    fails 'cannot read late/swapped' limited put -rT --delete late /late
+    fails 'cannot read late/swapped' limited put -rT --delete --yes late /late
     k stat /late/extra
 }
 
