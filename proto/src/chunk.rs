@@ -458,13 +458,8 @@ pub fn chunk_record(chunk_key: &Key, uploader: &Uploader, sealed: &[u8], hash: [
     seal_hashed(chunk_key, &head, &chunk_context(uploader.partition), &ChunkBody {}, sealed, hash)
 }
 
-/// Authenticates a record from this partition of `chunks`, and returns the hash for its name. Needs no state, because
-/// the state machine decides later who may reference the chunk.
-pub fn verify_chunk(frame: &Frame, cluster: &ClusterKey, partition: u32) -> Result<[u8; 32], SealError> {
-    verify_chunk_blocks(frame, cluster, partition).map(|(hash, _)| hash)
-}
-
-/// Like [`verify_chunk`], and returns the block hashes from the same pass over the content.
+/// Authenticates a record from this partition of `chunks`, and returns the hash for its name and the block hashes.
+/// Needs no state, because the state machine decides later who may reference the chunk.
 pub fn verify_chunk_blocks(
     frame: &Frame,
     cluster: &ClusterKey,

@@ -67,7 +67,7 @@ impl Query {
 
     /// `None` for any other payload, and for a query with too many chunks.
     pub fn decode(payload: &[u8]) -> Option<Query> {
-        let query: Query = kfs_codec::msgpack::decode(payload.strip_prefix(Query::MAGIC)?).ok()?;
+        let query: Query = crate::msgpack::decode(payload.strip_prefix(Query::MAGIC)?).ok()?;
         (query.chunks.len() <= Query::MAX_CHUNKS).then_some(query)
     }
 }
@@ -88,7 +88,7 @@ pub fn client_version(payload: &[u8]) -> Option<String> {
         version: String,
     }
     let body = payload.strip_prefix(Query::MAGIC).or(payload.strip_prefix(PLAIN_MAGIC))?;
-    let Renewal { version } = kfs_codec::msgpack::decode(body).ok()?;
+    let Renewal { version } = crate::msgpack::decode(body).ok()?;
     (version.len() <= MAX_VERSION_BYTES && version.bytes().all(|byte| byte.is_ascii_graphic())).then_some(version)
 }
 
@@ -115,6 +115,6 @@ impl Report {
     }
 
     pub fn decode(payload: &[u8]) -> Option<Report> {
-        kfs_codec::msgpack::decode(payload).ok()
+        crate::msgpack::decode(payload).ok()
     }
 }

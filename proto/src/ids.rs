@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The generation of the log. It increases when the topics are recreated, truncated or rolled back, so that reused
 /// offsets stay distinct.
@@ -118,6 +119,18 @@ impl Time {
     }
 }
 
+/// Converts a timestamp. A time that the system's type cannot hold becomes 1970.
+impl From<Time> for SystemTime {
+    fn from(time: Time) -> SystemTime {
+        let whole = Duration::from_secs(time.secs.unsigned_abs());
+        let base = match time.secs >= 0 {
+            true => UNIX_EPOCH.checked_add(whole),
+            false => UNIX_EPOCH.checked_sub(whole),
+        };
+        base.and_then(|base| base.checked_add(Duration::from_nanos(time.nanos.into()))).unwrap_or(UNIX_EPOCH)
+    }
+}
+
 /// Identifies a user's home or a share. A namespace never changes its partition of the request log. The id is at most
 /// [`NamespaceId::MAX`], because it forms the high bits of inode numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -154,6 +167,11 @@ impl Ino {
         Ino::new(namespace, 1)
     }
 
+    /// The numbers that a namespace's inodes can have.
+    pub fn all_of(namespace: NamespaceId) -> std::ops::RangeInclusive<Ino> {
+        Ino::new(namespace, 0)..=Ino::new(namespace, (1 << Ino::COUNTER_BITS) - 1)
+    }
+
     pub fn namespace(self) -> NamespaceId {
         NamespaceId((self.0 >> Ino::COUNTER_BITS) as u32)
     }
@@ -183,7 +201,7 @@ macro_rules! hex_id {
     ($($name:ident),*) => {$(
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                self.0.iter().try_for_each(|b| write!(f, "{b:02x}"))
+                f.write_str(&hex::encode(self.0))
             }
         }
         impl fmt::Debug for $name {

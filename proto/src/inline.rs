@@ -4,8 +4,8 @@
 //! costs two wake-ups, a tenth of the round trip on a small machine. So a [`Task`] that is woken inside [`run_woken`]
 //! resumes on that thread, right after the step that woke it. A task that is woken elsewhere resumes in its runtime.
 
-use crate::mutex::lock;
 use crate::task::spawn_on;
+use kfs_base::mutex::lock;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::Future;

@@ -19,7 +19,7 @@ mod user;
 
 pub use cluster::{ClusterId, ClusterKey};
 pub use file::KeyFileError;
-pub(crate) use file::{SecretFile, create_secret_file, encode};
+pub use file::{SecretFile, create_secret_file, encode};
 pub use share::ShareSecret;
 pub use user::{ExportKey, KeyError, KeyPair, NamespaceKey, PublicKey};
 

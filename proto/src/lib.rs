@@ -16,15 +16,10 @@
 //! 2. `seal.rs`: how a message becomes an encrypted frame.
 //! 3. `log.rs`: the log interface that carries the frames.
 
-pub mod bytes_lru;
 pub mod chunk;
 pub mod clock;
-pub mod config;
-pub mod consent;
 mod credential;
 pub mod durability;
-pub mod exit;
-pub mod fair_queue;
 pub mod frame;
 pub mod ids;
 pub mod inline;
@@ -32,20 +27,15 @@ pub mod keys;
 pub mod locks;
 pub mod log;
 pub mod login;
-pub mod memory;
 pub mod message;
-pub mod metrics;
-pub mod mutex;
+pub mod msgpack;
 mod numbered;
 pub mod planted;
-pub mod print;
 pub mod random;
 pub mod seal;
 #[cfg(feature = "simulation")]
 pub mod simulation;
-pub mod small_file;
 pub mod task;
-pub mod text;
 #[cfg(feature = "simulation")]
 mod virtual_world;
 
@@ -53,4 +43,3 @@ pub use ids::{
     Epoch, Ino, LogTime, Name, NameError, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId,
     Time,
 };
-pub use kfs_codec::msgpack;

@@ -1,20 +1,14 @@
-//! The log interface: append, read and trim. [`kafka`] and [`memory`] implement it.
+//! The log interface: append, read and trim. The crate `kfs_kafka` and [`memory`] implement it.
 
 pub mod altered;
-pub mod connection;
 mod consumer;
-pub mod embedded;
-pub mod kafka;
 mod layout;
 pub mod memory;
 mod pause;
 
-#[cfg(test)]
-mod tests;
-
-pub use consumer::{Consumer, Sink, SinkHandle};
+pub use consumer::{Consumer, Poller, Sink, SinkHandle};
 pub use layout::Layout;
-pub use pause::PauseHandle;
+pub use pause::{PauseCommand, PauseHandle};
 
 use crate::numbered::numbered;
 use bytes::Bytes;
@@ -130,9 +124,12 @@ pub enum LogError {
     TooLarge { bytes: usize },
 }
 
+/// Every description starts with this word, by which [`LogError`] tells a fault from a full outage.
+pub const FAULT_SUBJECT: &str = "partition";
+
 /// Callers retry a failing login or partition like an outage, but its message must not say that all brokers are down.
 fn outage_summary(reason: &str) -> &'static str {
-    if reason.starts_with(kafka::FAULT_SUBJECT) || reason.starts_with("broker ") {
+    if reason.starts_with(FAULT_SUBJECT) || reason.starts_with("broker ") {
         "Kafka is degraded"
     } else if [
         "token_command ",
@@ -144,12 +141,19 @@ fn outage_summary(reason: &str) -> &'static str {
     ]
     .iter()
     .any(|sign| reason.contains(sign))
-        && !kafka::is_interruption(reason)
+        && !is_interruption(reason)
     {
         "cannot log in to Kafka"
     } else {
         "no Kafka broker is reachable"
     }
+}
+
+/// librdkafka also reports a failed login when the broker hangs or stops during the exchange.
+pub fn is_interruption(reason: &str) -> bool {
+    ["Local: Timed out", "Local: Broker transport failure", "Local: Broker handle destroyed"]
+        .iter()
+        .any(|sign| reason.contains(sign))
 }
 
 /// Tells a slow or broken link to the brokers from a silent server.
@@ -226,7 +230,7 @@ pub trait Log: Send + Sync + 'static {
 }
 
 /// Blocks this thread on a future without a runtime. The log's own threads complete such futures.
-fn block_on<F: Future>(future: F) -> F::Output {
+pub fn block_on<F: Future>(future: F) -> F::Output {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
         fn wake(self: Arc<Self>) {

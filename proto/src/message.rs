@@ -16,6 +16,7 @@ mod device_action;
 mod download;
 mod extension;
 mod feed;
+mod handover;
 mod history;
 mod initial_content;
 mod lease;
@@ -31,7 +32,6 @@ mod server;
 mod session;
 mod share;
 mod state_copy;
-mod transfer;
 mod upload;
 mod view;
 
@@ -49,12 +49,13 @@ pub use device_action::{ActionKind, DeviceAction};
 pub use download::{Delayed, Download, PartialDownload, Served};
 pub use extension::{Envelope, Extension, Response};
 pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, UnclosedFile, WriteKind};
+pub use handover::{HandoverProof, OwnerKeys, ShareHandover};
 pub use history::{
     EarlyExpiry, Expected, ExpiryReason, FileIdentity, FormerEntry, HistoryPressure, HistoryRequest, HistoryResponse,
     HistoryStatus, HistoryUsage, Mark, MarkId, Relative, Snapshot, Version, When,
 };
 pub use initial_content::InitialContent;
-pub use lease::{Lease, Notification, NotificationBody};
+pub use lease::{Lease, Notification, NotificationBody, covering_lease};
 pub use lock::{Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked};
 pub use login::{LoginDone, LoginReply, LoginRequest, Ticket};
 pub use path_lookup::PathLookup;
@@ -64,9 +65,8 @@ pub use relocate::{CopyPass, Preflight, PreflightResponse, Relocate, RelocationC
 pub use reply::{Listed, Listing, Outcome, Reply, StoredExtent};
 pub use server::{Activity, DiskSpace, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
-pub use share::{Member, Role, ShareInfo, UserKey};
+pub use share::{Folder, Member, Role, ShareChange, ShareInfo, UserKey};
 pub use state_copy::{PinnedCheckpoint, Row, StateCopyPart, StateCopyReply, StateCopyRequest, Stored};
-pub use transfer::{OwnerKeys, ShareTransfer, TransferProof};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,
 };

@@ -11,9 +11,10 @@
 use crate::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind, TAG_BYTES};
 use crate::ids::{Epoch, NamespaceId};
 use crate::log::{MAX_RECORD_BYTES, Topic};
+use crate::msgpack;
 pub use crate::random::random;
 use bytes::Bytes;
-use kfs_codec::{cipher, msgpack};
+use kfs_codec::cipher;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -212,12 +213,12 @@ fn encrypt_record(
 const INITIAL_BODY_CAPACITY: usize = 512;
 
 /// Authenticates a record and its payload in `context`, then decrypts and decodes its body.
-pub fn open<T: DeserializeOwned>(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<T>, SealError> {
+pub fn open<T: DeserializeOwned + Send>(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<T>, SealError> {
     decrypt_hashed(key, frame, context, hash_of(&frame.payload()))
 }
 
 /// [`open`] for a caller that has computed `payload_hash` from this frame's payload.
-pub(crate) fn decrypt_hashed<T: DeserializeOwned>(
+pub(crate) fn decrypt_hashed<T: DeserializeOwned + Send>(
     key: &Key,
     frame: &Frame,
     context: &Context,
@@ -243,7 +244,7 @@ fn decrypt_record(
 }
 
 /// Parses a record and decrypts it with [`open`].
-pub fn open_record<T: DeserializeOwned>(
+pub fn open_record<T: DeserializeOwned + Send>(
     key: &Key,
     record: Bytes,
     context: &Context,
@@ -253,11 +254,8 @@ pub fn open_record<T: DeserializeOwned>(
     Ok((frame, opened))
 }
 
-/// Decodes one MessagePack value, and refuses a second.
-fn read_body<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, SealError> {
-    let unreadable = |reason: String| SealError::Unreadable { reason };
-    let body = msgpack::take(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
-    if msgpack::lacks_value(bytes) { Ok(body) } else { Err(unreadable("unexpected bytes after the body".into())) }
+fn read_body<T: DeserializeOwned + Send>(bytes: &[u8]) -> Result<T, SealError> {
+    msgpack::decode_body(bytes).map_err(|error| SealError::Unreadable { reason: error.to_string() })
 }
 
 const ASSOCIATED_BYTES: usize = HEADER_BYTES + 1 + 1 + 4 + 32 + 32;
@@ -325,7 +323,7 @@ pub fn seal_blob_of<T: Serialize>(
 }
 
 /// Decrypts and decodes the result of [`seal_blob_of`].
-pub fn open_blob_of<T: DeserializeOwned>(
+pub fn open_blob_of<T: DeserializeOwned + Send>(
     key: &Key,
     purpose: &str,
     associated: &[u8],

@@ -2,7 +2,7 @@
 //!
 //! This module imports nothing from the crate, so the lowest layers can use it.
 
-use crate::mutex::lock;
+use kfs_base::mutex::lock;
 use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
@@ -67,11 +67,12 @@ pub fn split_mix(state: &mut u64) -> u64 {
 }
 
 /// A simulated host. It owns its tasks and all tasks that they spawn. Clones refer to the same host.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Node {
     inner: Arc<NodeInner>,
 }
 
+#[derive(Default)]
 struct NodeInner {
     is_dead: AtomicBool,
     is_paused: AtomicBool,
@@ -80,22 +81,9 @@ struct NodeInner {
     waiting: Mutex<Vec<Waker>>,
 }
 
-impl Default for Node {
-    fn default() -> Node {
-        Node::new()
-    }
-}
-
 impl Node {
     pub fn new() -> Node {
-        Node {
-            inner: Arc::new(NodeInner {
-                is_dead: AtomicBool::new(false),
-                is_paused: AtomicBool::new(false),
-                tasks: Mutex::default(),
-                waiting: Mutex::default(),
-            }),
-        }
+        Node::default()
     }
 
     /// The host whose task is running.

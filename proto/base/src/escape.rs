@@ -21,12 +21,10 @@ pub fn quoted(word: impl AsRef<OsStr>) -> String {
     let word = word.as_ref();
     let text = shown(word);
     if text.as_bytes() != word.as_bytes() {
-        format!("$'{text}'")
-    } else if text.chars().all(|c| c.is_alphanumeric() || "/._-+:@%,=".contains(c)) {
-        text
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
+        // Ordinary quotes would pass control characters on to the terminal.
+        return format!("$'{text}'");
     }
+    shlex::try_quote(&text).expect("printable text has no NUL").into_owned()
 }
 
 #[cfg(test)]
@@ -39,5 +37,14 @@ mod tests {
         assert_eq!(printable(b"a\x1b[31m"), "a\\x1b[31m");
         assert_eq!(printable(b"\xff"), "\\xff");
         assert_eq!(quoted(OsStr::from_bytes(b"a'\n\xff")), r"$'a\'\n\xff'");
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_unchanged() {
+        for word in [&b""[..], b"/a/b-c.d", b"~ it's $HOME `x` \\ !", "grüße".as_bytes(), b"a'\"\n\xff"] {
+            let script = format!("printf '%s.' {} end", quoted(OsStr::from_bytes(word)));
+            let output = std::process::Command::new("bash").args(["-c", &script]).output().unwrap();
+            assert_eq!(output.stdout, [word, b".end."].concat(), "{script}");
+        }
     }
 }

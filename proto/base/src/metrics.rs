@@ -7,7 +7,6 @@ mod endpoint;
 
 pub use endpoint::{Endpoint, parse_address};
 
-use crate::message::UserName;
 use prometheus::core::Collector;
 use prometheus::{GaugeVec, HistogramOpts, HistogramTimer, HistogramVec, IntCounterVec, Opts, Registry, TextEncoder};
 use std::fmt::Debug;
@@ -93,40 +92,24 @@ impl Scrape {
         register(&self.0, prometheus::Gauge::new(name, help)).set(value);
     }
 
-    /// The faults of Kafka's partitions that this process knows of, and its throttling.
-    pub fn kafka_faults(&self) {
-        let delay_ms = crate::log::kafka::incidents::last_throttle().map_or(0, |(throttle, _)| throttle.delay_ms);
-        let help = "A recent long delay that a Kafka quota imposed, for five minutes.";
-        self.gauge("kfs_kafka_throttle_seconds", help, delay_ms as f64 / 1000.0);
-        let options = Opts::new("kfs_kafka_partition_fault", "A partition that is impaired because of this broker.");
-        let series = register(&self.0, GaugeVec::new(options, &["topic", "partition", "broker", "cause"]));
-        for fault in crate::log::kafka::faults::current() {
-            let partition = fault.partition.to_string();
-            for broker in fault.brokers.iter().map(i32::to_string) {
-                series
-                    .with_label_values(&[
-                        fault.topic.suffix(),
-                        partition.as_str(),
-                        broker.as_str(),
-                        fault.cause.label(),
-                    ])
-                    .set(1.0);
-            }
-        }
-    }
-
     pub fn flag(&self, name: &str, help: &str, value: bool) {
         self.gauge(name, help, value.into());
     }
 
-    pub fn gauges(&self, name: &str, label: &str, help: &str, values: impl IntoIterator<Item = (&'static str, f64)>) {
-        let series = register(&self.0, GaugeVec::new(Opts::new(name, help), &[label]));
-        values.into_iter().for_each(|(label, value)| series.with_label_values(&[label]).set(value));
+    pub fn gauges<'a>(&self, name: &str, label: &str, help: &str, values: impl IntoIterator<Item = (&'a str, f64)>) {
+        self.table(name, [label], help, values.into_iter().map(|(label, value)| ([label], value)));
     }
 
-    pub fn user_gauges(&self, name: &str, help: &str, values: Vec<(&UserName, f64)>) {
-        let series = register(&self.0, GaugeVec::new(Opts::new(name, help), &["user"]));
-        values.into_iter().for_each(|(user, value)| series.with_label_values(&[user.as_str()]).set(value));
+    /// A gauge with several labels.
+    pub fn table<T: AsRef<str> + Debug, const N: usize>(
+        &self,
+        name: &str,
+        labels: [&str; N],
+        help: &str,
+        rows: impl IntoIterator<Item = ([T; N], f64)>,
+    ) {
+        let series = register(&self.0, GaugeVec::new(Opts::new(name, help), &labels));
+        rows.into_iter().for_each(|(labels, value)| series.with_label_values(&labels).set(value));
     }
 
     /// Reports a counter whose value the caller maintains.

@@ -21,7 +21,7 @@ pub fn replace(path: &Path, temporary: &Path, content: impl AsRef<[u8]>, survive
 
 /// Only the owner can read the new file. Several processes may replace it at once.
 pub fn replace_private(path: &Path, content: impl AsRef<[u8]>, survives: Survives) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{:x}.new", u64::from_le_bytes(crate::random::random())));
+    let temporary = path.with_extension(format!("{:x}.new", rand::random::<u64>()));
     let file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     commit(file, &temporary, path, survives, |file| file.write_all(content.as_ref()))
 }

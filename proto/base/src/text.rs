@@ -5,7 +5,7 @@
 #[cfg(test)]
 mod tests;
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -13,7 +13,6 @@ use zeroize::Zeroizing;
 
 /// How much of a password file is read.
 const MAX_PASSWORD_FILE_BYTES: u64 = 64 << 10;
-const UTF_8_BOM: &[u8] = "\u{feff}".as_bytes();
 
 /// Opens a file, or stdin for `-`.
 pub fn open_or_stdin(path: &Path) -> io::Result<Box<dyn BufRead>> {
@@ -33,15 +32,9 @@ pub fn read(input: impl Read, max_bytes: u64) -> io::Result<Zeroizing<String>> {
     decode(&bytes)
 }
 
-/// Decodes UTF-8 or UTF-16, drops a byte order mark and ends all lines with LF.
+/// Decodes UTF-8, or the encoding of a byte order mark. Drops that mark, and ends all lines with LF.
 pub fn decode(bytes: &[u8]) -> io::Result<Zeroizing<String>> {
-    // UTF-16 without a byte order mark shows in its first character, which is ASCII in all our formats.
-    let (encoding, bom_bytes) = Encoding::for_bom(bytes).unwrap_or(match bytes {
-        [1..=127, 0, ..] => (UTF_16LE, 0),
-        [0, 1..=127, ..] => (UTF_16BE, 0),
-        _ => (UTF_8, 0),
-    });
-    let (text, is_malformed) = encoding.decode_without_bom_handling(&bytes[bom_bytes..]);
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
     let text = Zeroizing::new(text.into_owned());
     let text = Zeroizing::new(Zeroizing::new(text.replace("\r\n", "\n")).replace('\r', "\n"));
     if is_malformed {
@@ -70,15 +63,7 @@ pub fn read_password_line(mut input: impl BufRead) -> io::Result<Zeroizing<Vec<u
 
 /// The password in a line from [`read_password_line`]. Spaces belong to it. Bytes that are not text stay as they are.
 pub fn password_of(line: &[u8]) -> Zeroizing<Vec<u8>> {
-    let mut units = Zeroizing::new(line.to_vec());
-    // In UTF-16 without a byte order mark, half of the line end remains.
-    if matches!(line, [0, 1..=127, ..]) && line.len() % 2 == 1 {
-        units.push(b'\n');
-    }
-    Zeroizing::new(match decode(&units) {
-        Ok(text) => text.lines().next().unwrap_or_default().into(),
-        Err(_) => line.strip_prefix(UTF_8_BOM).unwrap_or(line).to_vec(),
-    })
+    Zeroizing::new(decode(line).map_or_else(|_| line.to_vec(), |text| text.lines().next().unwrap_or_default().into()))
 }
 
 /// Why a new password may not be the one that its user expects. It completes "the password ...".
@@ -88,6 +73,17 @@ pub fn password_warning(password: &[u8]) -> Option<&'static str> {
         Ok(text) if text.trim() != text => Some("starts or ends with a space, which is kept as part of it"),
         Ok(text) if text.contains(char::is_control) => Some("has a control character, which is kept as part of it"),
         Ok(_) => None,
+    }
+}
+
+/// A message of serde without the value that it quotes.
+pub fn without_value(message: &str) -> String {
+    match message.split_once(['`', '"']) {
+        Some((cause, rest)) if !matches!(cause, "missing field " | "duplicate field ") => {
+            let expected = rest.rfind(", expected ").map_or("", |at| &rest[at..]);
+            format!("{}{expected}", cause.trim_end())
+        }
+        _ => message.to_owned(),
     }
 }
 

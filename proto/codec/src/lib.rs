@@ -4,7 +4,6 @@
 //! `kfs-proto` has the tests.
 
 pub mod cipher;
-pub mod msgpack;
 
 /// Appends `count` zeros. Without optimisation, `Vec::resize` writes them one by one.
 #[inline(never)]

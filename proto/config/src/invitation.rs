@@ -8,10 +8,12 @@ mod pem;
 mod tests;
 
 use super::{Config, Options, Properties, check_brokers, check_prefix, file};
-use crate::keys::{self, KeyFileError};
-use crate::log::kafka::{KafkaSettings, check_property, properties};
-use crate::message::UserName;
-use crate::print::escape_controls;
+use kfs_base::print::escape_controls;
+use kfs_kafka::settings::properties;
+use kfs_kafka::{KafkaSettings, check_property};
+use proto::keys;
+use proto::keys::KeyFileError;
+use proto::message::UserName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -110,7 +112,7 @@ impl Invitation {
 
     pub fn read(path: &Path) -> Result<Invitation, InvitationError> {
         let unusable = |reason| InvitationError::Unusable { path: path.to_owned(), reason };
-        let text = crate::text::read_file(path, MAX_BYTES).map_err(|error| unusable(error.to_string()))?;
+        let text = kfs_base::text::read_file(path, MAX_BYTES).map_err(|error| unusable(error.to_string()))?;
         Invitation::parse(&text).map_err(unusable)
     }
 

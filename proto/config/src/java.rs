@@ -11,10 +11,10 @@ mod tests;
 
 use super::file::{locate, property_value};
 use super::{ConfigError, Options, value};
-use crate::log::kafka::msk;
-use crate::log::kafka::script::quote;
-use crate::print::escape_controls;
 use java_properties::{LineContent, PropertiesIter};
+use kfs_base::escape::quoted;
+use kfs_base::print::escape_controls;
+use kfs_kafka::logins::msk;
 use std::collections::BTreeMap;
 use std::path::Path;
 use store::{Format, Store};
@@ -86,7 +86,7 @@ const IAM_CLASSES: [&str; 2] = [".IAMClientCallbackHandler", ".IAMOAuthBearerLog
 type Translated<'a> = Vec<(&'a str, String)>;
 
 /// Whether a file that is not a valid kfs configuration was meant as Java properties.
-pub(super) fn is_properties(file: &Path, text: &str) -> bool {
+pub(crate) fn is_properties(file: &Path, text: &str) -> bool {
     let has_line = |starts: &[&str]| text.lines().any(|line| starts_with_any(line.trim_start(), starts));
     match file.extension().and_then(|extension| extension.to_str()) {
         Some("properties") => true,
@@ -95,7 +95,7 @@ pub(super) fn is_properties(file: &Path, text: &str) -> bool {
     }
 }
 
-pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
+pub(crate) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
     let at = |line, what| ConfigError::InFile { file: file.to_owned(), line, what };
     let mut settings = Settings::default();
     for line in PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8) {
@@ -162,7 +162,7 @@ impl Settings {
                     "kfs cannot read a JCEKS keystore. Convert it with `keytool -importkeystore -srckeystore {} \
                      -destkeystore client.p12 -deststoretype PKCS12`, then set ssl.keystore.location=client.p12 and \
                      ssl.keystore.type=PKCS12",
-                    quote(value)
+                    quoted(value)
                 )),
             },
             "ssl.truststore.certificates" => Ok(vec![("ssl.ca.pem", pem_lines(value))]),

@@ -13,8 +13,10 @@ mod tests;
 pub mod ticket_cache;
 mod value;
 
-use crate::log::kafka::{CONFIG_READER, KafkaSettings, is_secret, properties};
-use crate::mutex::lock;
+use kfs_base::mutex::lock;
+use kfs_kafka::settings::properties;
+use kfs_kafka::{CONFIG_READER, KafkaSettings, is_secret};
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt;
@@ -50,22 +52,33 @@ pub struct Options {
 }
 
 /// The table `[server]`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct ServerOptions {
+    #[serde(deserialize_with = "file::path")]
     pub data: Option<PathBuf>,
+    #[serde(deserialize_with = "file::path")]
     pub key_file: Option<PathBuf>,
+    #[serde(deserialize_with = "file::address")]
     pub metrics: Option<SocketAddr>,
 }
 
 /// The table `[mount]`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct MountOptions {
+    #[serde(deserialize_with = "file::duration")]
     pub timeout: Option<Duration>,
     pub hard: Option<bool>,
+    #[serde(deserialize_with = "file::size")]
     pub cache: Option<u64>,
+    #[serde(deserialize_with = "file::path")]
     pub cache_dir: Option<PathBuf>,
+    #[serde(deserialize_with = "file::size")]
     pub cache_dir_size: Option<u64>,
+    #[serde(deserialize_with = "file::size")]
     pub journal: Option<u64>,
+    #[serde(deserialize_with = "file::duration")]
     pub umount_timeout: Option<Duration>,
 }
 
@@ -221,7 +234,7 @@ impl Config {
     }
 
     /// A doctor's warning for each file of which [`exposes_secret`] holds.
-    pub fn report_exposed_files(&self, report: &mut crate::print::report::Report) {
+    pub fn report_exposed_files(&self, report: &mut kfs_base::print::report::Report) {
         for file in self.files.iter().filter(|file| exposes_secret(file)) {
             let problem = format!("other users can read the Kafka password in {file:?}");
             report.warning("config", problem, "run `chmod o-r` on that file");
@@ -253,10 +266,13 @@ pub fn is_world_readable(file: &Path) -> bool {
 
 /// Lets Kafka clients follow the credentials in configuration files. A process that inherits its settings calls this.
 pub fn enable_reloading() {
-    let _ = CONFIG_READER.set(|files| {
-        let options = reread(files).map_err(|error| error.to_string())?;
-        Ok((options.brokers, options.kafka.0))
-    });
+    let _ = CONFIG_READER.set(reread_kafka);
+}
+
+/// The brokers and Kafka properties that the files have now.
+pub fn reread_kafka(files: &[PathBuf]) -> Result<(Option<String>, BTreeMap<String, String>), String> {
+    let options = reread(files).map_err(|error| error.to_string())?;
+    Ok((options.brokers, options.kafka.0))
 }
 
 /// Reads the files of [`Config::files`] again.

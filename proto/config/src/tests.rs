@@ -71,17 +71,20 @@ fn an_error_names_its_file_and_line() {
     for (text, expected) in [
         (
             "user = \"a\"\nbrokrs = \"b:1\"",
-            "/there/config.toml:2: unknown key `brokrs`; valid keys here: brokers, prefix,",
+            "/there/config.toml:2: unknown field `brokrs`, expected one of `brokers`, `prefix`,",
         ),
-        ("[mount]\n\ncash = 3", "/there/config.toml:3: unknown key `cash`; valid keys in [mount]: timeout, hard,"),
-        ("[server]\ndat = \"x\"", "/there/config.toml:2: unknown key `dat`; valid keys in [server]: data, key_file"),
-        ("prefix = 3", "/there/config.toml:1: `prefix`: expected a string, found an integer"),
+        ("[mount]\n\ncash = 3", "/there/config.toml:3: unknown field `cash`, expected one of `timeout`, `hard`,"),
+        ("[server]\ndat = \"x\"", "/there/config.toml:2: unknown field `dat`, expected one of `data`, `key_file`"),
+        ("[topics]\nreplicas = 3", "/there/config.toml:2: unknown variant `replicas`, expected one of `replication`"),
+        ("[server]\ndata = ''", "/there/config.toml:2: `server.data`: the path must not be empty"),
+        ("mount = { cache = 1.5 }", "/there/config.toml:1: `mount.cache`: invalid type: float, expected"),
+        ("prefix = 3", "/there/config.toml:1: `prefix`: invalid type: integer, expected a string"),
         ("prefix = \"a b\"", "/there/config.toml:1: `prefix`: `a b` is not a prefix; it takes"),
         ("brokers = \"kafka\"", "/there/config.toml:1: `brokers`: `kafka` is not a broker; write HOST:PORT"),
         ("[mount]\ntimeout = \"soon\"", "/there/config.toml:2: `mount.timeout`: `soon` is not a duration"),
         ("[mount]\ncache = -1", "/there/config.toml:2: `mount.cache`: `-1` is not a size"),
-        ("[mount]\nhard = \"yes\"", "/there/config.toml:2: `mount.hard`: expected true or false, found a string"),
-        ("mount = 1", "/there/config.toml:1: `mount`: expected a table, found an integer"),
+        ("[mount]\nhard = \"yes\"", "/there/config.toml:2: `mount.hard`: invalid type: string, expected a boolean"),
+        ("mount = 1", "/there/config.toml:1: `mount`: invalid type: integer, expected a table"),
         ("[kafka]\n\"no.such\" = 1", "/there/config.toml:2: `kafka.no.such`: No such configuration property"),
         ("[kafka]\n\"socket.timeout.ms\" = \"x\"", "/there/config.toml:2: `kafka.socket.timeout.ms`: "),
         ("[kafka]\nsasl.mechanism = \"PLAIN\"", "/there/config.toml:2: `kafka.sasl`: is a table; quote names"),
@@ -100,8 +103,17 @@ fn an_error_names_its_file_and_line() {
 
 #[test]
 fn a_wrong_secret_does_not_show() {
-    let error_text = error_text("[kafka]\n\"sasl.passwort\" = \"hunter2\"");
-    assert!(!error_text.contains("hunter2"), "{error_text}");
+    for text in [
+        "[kafka]\n'sasl.passwort' = 'hunter2'",
+        "[kafka]\n'sasl.password' = ['hunter2']",
+        "[kafka]\n'sasl.password' = hunter2",
+        "[kafka]\nsasl.password = 'hunter2'",
+        "kafka = 'sasl.password=hunter2'",
+        "password = 'hunter2'",
+    ] {
+        let error_text = error_text(text);
+        assert!(!error_text.contains("hunter2"), "{error_text}");
+    }
     let options = parse("[kafka]\n\"sasl.password\" = \"hunter2\"\n\"ssl.key.password\" = \"hunter3\"").expect("right");
     let mut config = options.complete(Vec::new());
     config.brokers = Some("b:1".to_owned());
@@ -258,7 +270,7 @@ fn paths_in_kafka_properties_start_at_the_file() {
 #[test]
 fn topic_options_reach_the_printed_commands_and_bad_ones_are_refused() {
     let options = parse("brokers = 'b:1'\n[topics]\nreplication = 4\nretention = '30d'\ntransient_retention = '1h'");
-    let commands = crate::log::kafka::topic_commands(&options.unwrap().complete(Vec::new()).kafka_settings().unwrap());
+    let commands = kfs_kafka::topic_commands(&options.unwrap().complete(Vec::new()).kafka_settings().unwrap());
     assert!(commands[0].contains("--replication-factor 4") && commands[0].contains("retention.ms=2592000000"));
     assert!(commands[3].contains("retention.ms=3600000"));
     for bad in

@@ -23,7 +23,7 @@ pub fn disable() {
     MAY_SET_VARIABLE.store(false, Ordering::Relaxed);
 }
 
-pub(super) fn select(properties: &BTreeMap<String, String>) {
+pub(crate) fn select(properties: &BTreeMap<String, String>) {
     if let Some(name) = name(properties)
         && MAY_SET_VARIABLE.swap(false, Ordering::Relaxed)
     {

@@ -9,7 +9,7 @@
 
 mod backoff;
 mod fetch_size;
-pub(super) mod growth;
+pub(crate) mod growth;
 mod lag;
 mod sample;
 #[cfg(test)]
@@ -23,14 +23,14 @@ pub(super) use sample::{Sample, TRANSFER_BYTES, Traffic};
 use fetch_size::FetchSizer;
 use std::time::Duration;
 
-pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer gap between samples means that this process did not run, which says nothing about Kafka.
 const MAX_SAMPLE_GAP: Duration = Duration::from_secs(5);
 
 /// How long a connection may take. A broker that accepts four a second needs 12.5 s for its queue of 50.
-pub(super) const SETUP_TIMEOUT: Duration = Duration::from_secs(24);
+pub(crate) const SETUP_TIMEOUT: Duration = Duration::from_secs(24);
 /// Routers drop idle connections silently, and a suspended machine sends no keepalives.
-pub(super) const PRODUCER_IDLE_LIMIT: Duration = Duration::from_secs(100);
+pub(crate) const PRODUCER_IDLE_LIMIT: Duration = Duration::from_secs(100);
 
 /// Longer than librdkafka's own pause between attempts.
 const DISCONNECTED_LIMIT: Duration = Duration::from_secs(2);
@@ -48,13 +48,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(6);
 /// Whether a client should try to replace a session that is silent, but is not known to have ended.
 ///
 /// While Kafka explains the silence, a login would only add load. Otherwise the cluster may be in a new epoch, which
-/// ignores old sessions. `since_disruption` is from [`super::Log::link_status`].
+/// ignores old sessions. `since_disruption` is from [`proto::log::Log::link_status`].
 pub fn may_replace_silent_session(since_disruption: Option<Duration>, deferred_for: Duration) -> bool {
     since_disruption.is_none_or(|since| since >= SETTLE_TIME) || deferred_for >= ACTIVITY_LIMIT
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Wait,
     /// The client has no connection and no attempt in progress: start again from all known addresses.
     Bootstrap,
@@ -64,7 +64,7 @@ pub(super) enum Action {
 }
 
 /// The policy state of one consumer or producer, kept across replacements. Its times count from its creation.
-pub(super) struct Policy {
+pub(crate) struct Policy {
     now: Duration,
     succeeded_at: Duration,
     /// The last success or replacement.

@@ -1,24 +1,25 @@
 //! Tests the `Log` contract on the in-memory log and the embedded broker, and broker outages on the latter.
 
 use super::embedded::EmbeddedBroker;
-use super::kafka::{KafkaLog, KafkaSettings};
-use super::memory::MemoryLog;
-use super::*;
-use crate::mutex::lock;
-use std::sync::{Mutex, MutexGuard};
+use crate::{KafkaLog, KafkaSettings};
+use bytes::Bytes;
+use kfs_base::mutex::lock;
+use proto::log::memory::MemoryLog;
+use proto::log::*;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Only a hung test reaches this timeout.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Every test holds this while it runs child processes.
-pub(super) fn lock_children() -> MutexGuard<'static, ()> {
+pub(crate) fn lock_children() -> MutexGuard<'static, ()> {
     static CHILDREN: Mutex<()> = Mutex::new(());
     lock(&CHILDREN)
 }
 
 /// A mock broker that goes down binds its port again. It aborts the process if a forked child still has the old socket.
-pub(super) fn without_children<T>(stop_broker: impl FnOnce() -> T) -> T {
+pub(crate) fn without_children<T>(stop_broker: impl FnOnce() -> T) -> T {
     let _children = lock_children();
     stop_broker()
 }

@@ -7,8 +7,8 @@
 
 mod long_poll;
 
-use crate::log::{LogError, Topic};
 use long_poll::{FETCH_VERSION, LongPoll};
+use proto::log::{LogError, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::bindings::{rd_kafka_handle_mock_cluster, rd_kafka_mock_broker_set_host_port};
 use rdkafka::error::KafkaError;

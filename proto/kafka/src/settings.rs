@@ -1,6 +1,12 @@
 //! The settings from which every client of a Kafka cluster is made.
 
-use crate::log::{Layout, Topic};
+pub mod acl;
+pub(crate) mod baseline;
+pub mod policy;
+pub mod properties;
+pub(crate) mod script;
+
+use proto::log::{Layout, Topic};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -66,7 +72,7 @@ impl fmt::Debug for KafkaSettings {
 }
 
 /// Whether a client property's value must never be shown.
-pub(crate) fn is_secret(property: &str) -> bool {
+pub fn is_secret(property: &str) -> bool {
     ["password", "passphrase", "secret", "key.pem", "oauthbearer.config", "jaas", "token"]
         .iter()
         .any(|word| property.contains(word))

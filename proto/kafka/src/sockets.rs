@@ -2,11 +2,16 @@
 //!
 //! librdkafka counts only complete replies, so only the kernel can tell a slow link from a dead one.
 
+pub(crate) mod budget;
+pub(crate) mod client;
+pub mod incidents;
+pub(crate) mod native;
 mod tcp_info;
+pub(crate) mod warm_up;
 
-use crate::log::connection::growth::Flow;
-use crate::log::connection::{TRANSFER_BYTES, Traffic};
-use crate::mutex::lock;
+use crate::connection::growth::Flow;
+use crate::connection::{TRANSFER_BYTES, Traffic};
+use kfs_base::mutex::lock;
 use rustix::net::{Shutdown, sockopt};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +32,13 @@ const FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 const SURPLUS_AFTER_MS: u32 = 5000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Direction {
+pub(crate) enum Direction {
     Up,
     Down,
 }
 
 #[derive(Default)]
-pub(super) struct Sockets(Mutex<State>);
+pub(crate) struct Sockets(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -78,7 +83,7 @@ impl Socket {
 }
 
 /// `HOST:PORT`, with brackets around an IPv6 address.
-pub(super) fn address(host: &str, port: impl Display) -> String {
+pub(crate) fn address(host: &str, port: impl Display) -> String {
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

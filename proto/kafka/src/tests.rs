@@ -1,11 +1,12 @@
 //! Tests the Kafka log's internals: thread shutdown, enforced settings, redacted secrets and broker faults.
 
-use super::client::{self, LastError};
 use super::{KafkaLog, KafkaSettings, create_topics, missing_topics};
-use crate::log::embedded::EmbeddedBroker;
-use crate::log::tests::without_children;
-use crate::log::{Consumer, Log, LogError, Start, Topic, block_on};
+use crate::contract_tests::without_children;
+use crate::embedded::EmbeddedBroker;
+use crate::sockets::client;
+use crate::sockets::client::LastError;
 use bytes::Bytes;
+use proto::log::{Consumer, Log, LogError, Start, Topic, block_on};
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
@@ -18,10 +19,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A generous timeout for events that take a second or two on an idle machine.
-pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(45);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The next item. Panics after a timeout, so that a test cannot hang.
-pub(super) fn next(consumer: &mut Consumer) -> Result<crate::log::Record, LogError> {
+pub(crate) fn next(consumer: &mut Consumer) -> Result<proto::log::Record, LogError> {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
         if let Some(item) = consumer.try_next() {
@@ -33,7 +34,7 @@ pub(super) fn next(consumer: &mut Consumer) -> Result<crate::log::Record, LogErr
 }
 
 /// The next item that is not an outage error.
-pub(super) fn next_ignoring_outages(consumer: &mut Consumer) -> Result<crate::log::Record, LogError> {
+pub(crate) fn next_ignoring_outages(consumer: &mut Consumer) -> Result<proto::log::Record, LogError> {
     loop {
         match next(consumer) {
             Err(LogError::Unreachable { .. }) => {}
@@ -42,14 +43,14 @@ pub(super) fn next_ignoring_outages(consumer: &mut Consumer) -> Result<crate::lo
     }
 }
 
-pub(super) fn connected() -> (EmbeddedBroker, KafkaLog) {
+pub(crate) fn connected() -> (EmbeddedBroker, KafkaLog) {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
     (broker, log)
 }
 
 /// Waits for all consumer threads to end. Each holds a reference to the cluster.
-pub(super) fn assert_threads_end(log: &KafkaLog, within: Duration) {
+pub(crate) fn assert_threads_end(log: &KafkaLog, within: Duration) {
     let deadline = Instant::now() + within;
     while Arc::strong_count(&log.cluster) > 1 {
         assert!(Instant::now() < deadline, "a thread goes on");
@@ -207,10 +208,10 @@ fn the_user_overrides_defaults_but_not_fixed_properties() {
     assert_eq!((config.get("client.id"), config.get("acks")), (Some("mine"), Some("all")));
 }
 
-pub(super) type Broker = MockCluster<'static, DefaultProducerContext>;
+pub(crate) type Broker = MockCluster<'static, DefaultProducerContext>;
 
 /// A mock broker with fault injection, whose only topic is `t.requests`.
-pub(super) fn mocked() -> (Broker, KafkaLog) {
+pub(crate) fn mocked() -> (Broker, KafkaLog) {
     let broker = MockCluster::new(1).expect("a broker starts");
     broker.create_topic("t.requests", Topic::Requests.partitions() as i32, 1).expect("a new topic");
     let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("it answers");
@@ -279,7 +280,7 @@ fn an_append_that_violates_a_policy_may_be_repeated() {
 }
 
 /// A proxy that presents different mock brokers at one address.
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     pub port: u16,
     /// The current broker's port, and the open connections.
     routes: Arc<Mutex<(Option<u16>, Connections)>>,

@@ -9,29 +9,37 @@
 //!
 //! No lock but `rotation` is held during I/O.
 
+pub(crate) mod cluster;
 mod credentials;
+pub(crate) mod diagnosis;
+pub mod faults;
+pub(crate) mod link;
 mod memory;
 mod monitor;
 mod probe;
+pub(crate) mod query;
 mod saved;
 #[cfg(test)]
 mod tests;
 mod topology;
 
-use super::budget::{Budget, Permit, PoolId};
-use super::client::{self, Callbacks};
-use super::diagnosis::{Fault, Partition};
-use super::native::{self, ClientKind};
 use super::settings::KafkaSettings;
 use super::sockets::{Direction, address};
-use super::{incidents, properties};
-use crate::log::connection::SETUP_TIMEOUT;
-use crate::log::connection::growth::Finding;
-use crate::log::{LogError, Topic};
-use crate::mutex::lock;
+use crate::connection::SETUP_TIMEOUT;
+use crate::connection::growth::Finding;
+use crate::settings::properties;
+use crate::sockets::budget::{Budget, Permit, PoolId};
+use crate::sockets::client;
+use crate::sockets::client::Callbacks;
+use crate::sockets::incidents;
+use crate::sockets::native;
+use crate::sockets::native::ClientKind;
+use crate::view::diagnosis::{Fault, Partition};
 use credentials::{Credentials, Rotation};
+use kfs_base::mutex::lock;
 use memory::{Memory, Route};
 use monitor::Monitor;
+use proto::log::{LogError, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::config::FromClientConfigAndContext;
@@ -48,7 +56,7 @@ const MAX_UNUSED_VIEWS: usize = 8;
 /// A mount's three producers and two consumers. Some open late, and must then still fit the limit on connections.
 const USUAL_CLIENTS: usize = 5;
 
-pub(super) struct View {
+pub(crate) struct View {
     pub settings: KafkaSettings,
     topology: Mutex<Topology>,
     credentials: Mutex<Arc<Credentials>>,
@@ -70,7 +78,7 @@ impl View {
         let (rotation, credentials) = Rotation::start(settings);
         let new = Arc::new(View {
             settings: settings.clone(),
-            topology: Mutex::new(Topology::new(&settings.brokers, usize::from_le_bytes(crate::random::random()))),
+            topology: Mutex::new(Topology::new(&settings.brokers, usize::from_le_bytes(proto::random::random()))),
             credentials: Mutex::new(Arc::new(credentials)),
             rotation: Mutex::new(rotation),
             generation: AtomicU64::new(0),

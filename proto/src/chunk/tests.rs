@@ -141,7 +141,7 @@ fn names_are_as_pinned_and_sort_as_bytes() {
     assert!(ChunkName::from_bytes(&bytes).is_err());
     let packed = rmp_serde::to_vec_named(&name()).expect("bytes");
     assert_eq!(packed.len(), 2 + ChunkName::BYTES);
-    assert_eq!(kfs_codec::msgpack::decode::<ChunkName>(&packed).expect("just packed"), name());
+    assert_eq!(crate::msgpack::decode::<ChunkName>(&packed).expect("just packed"), name());
     let larger = ChunkName { offset: 256, hash: [0; 32], ..name() };
     assert!(larger > name() && larger.to_bytes() > name().to_bytes());
 }
@@ -185,7 +185,9 @@ fn ingest_accepts_the_uploaders_chunk_and_nothing_else() {
     let key = cluster.chunk_key(uploader.session);
     let (content, _) = seal_content(&words(CHUNK_BYTES)).expect("within the bound");
     let sealed = chunk_record(&key, &uploader, &content, hash_of(&content)).expect("within the bound");
-    let verify = |record: bytes::Bytes, partition| verify_chunk(&Frame::parse(record)?, &cluster, partition);
+    let verify = |record: bytes::Bytes, partition| {
+        verify_chunk_blocks(&Frame::parse(record)?, &cluster, partition).map(|(hash, _)| hash)
+    };
     assert_eq!(verify(sealed.record.clone(), 3).expect("genuine"), sealed.payload_hash);
     assert!(matches!(verify(sealed.record.clone(), 4), Err(SealError::Forged)), "another partition");
 

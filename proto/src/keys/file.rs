@@ -33,7 +33,7 @@ pub enum KeyFileError {
 }
 
 /// One kind of secret file.
-pub(crate) struct SecretFile {
+pub struct SecretFile {
     /// The first line, version included.
     pub title: &'static str,
     /// Comment lines for the user, without their `# `.
@@ -41,7 +41,7 @@ pub(crate) struct SecretFile {
 }
 
 /// The parsed fields of a secret file, in the file's order.
-pub(crate) struct Fields {
+pub struct Fields {
     path: PathBuf,
     title: &'static str,
     fields: Vec<(String, Zeroizing<String>)>,
@@ -61,7 +61,7 @@ impl SecretFile {
         let meta = file.metadata().map_err(|e| io("examine", e))?;
         let mode = meta.mode() & 0o7777;
         // Before the mode check, so that nobody is told to chmod a file that they named by mistake.
-        let text = crate::text::read(file, MAX_BYTES).map_err(|error| match error.kind() {
+        let text = kfs_base::text::read(file, MAX_BYTES).map_err(|error| match error.kind() {
             ErrorKind::FileTooLarge => self.malformed(path, error.to_string()),
             _ => io("read", error),
         })?;
@@ -109,7 +109,7 @@ impl SecretFile {
     }
 }
 
-pub(crate) fn create_secret_file(path: &Path, text: &str) -> Result<(), KeyFileError> {
+pub fn create_secret_file(path: &Path, text: &str) -> Result<(), KeyFileError> {
     let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
     let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -179,7 +179,7 @@ impl Fields {
 }
 
 /// The base64 of a secret, wiped when dropped.
-pub(crate) fn encode(bytes: &[u8]) -> Zeroizing<String> {
+pub fn encode(bytes: &[u8]) -> Zeroizing<String> {
     use base64::Engine;
     Zeroizing::new(base64::engine::general_purpose::STANDARD.encode(bytes))
 }

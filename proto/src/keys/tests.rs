@@ -19,7 +19,7 @@ fn private_copy(dir: &Path, name: &str) -> PathBuf {
 }
 
 fn hex(key: &Key) -> String {
-    key.as_bytes().iter().map(|b| format!("{b:02x}")).collect()
+    hex::encode(key.as_bytes())
 }
 
 #[test]

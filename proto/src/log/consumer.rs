@@ -61,7 +61,7 @@ impl Truncatable {
 }
 
 /// A source of records that runs on its own thread.
-pub(super) trait Poller: Send {
+pub trait Poller: Send {
     /// The capacity of the queue, for callers that pull records.
     fn queue(&self) -> usize;
 
@@ -119,7 +119,7 @@ impl Consumer {
     /// The maximum number of items between two calls of [`Sink::rest`].
     pub const BATCH: usize = 64;
 
-    pub(super) fn polled(poller: Box<dyn Poller>) -> Self {
+    pub fn polled(poller: Box<dyn Poller>) -> Self {
         Consumer { source: Source::Idle(poller) }
     }
 

@@ -5,18 +5,19 @@
 //! memory.
 
 use crate::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
-use crate::mutex::lock;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// A log that all its clones share.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct MemoryLog {
     shared: Arc<Shared>,
 }
 
+#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     /// Changes with every append and trim, after it has taken effect.
@@ -52,8 +53,7 @@ impl Partition {
 
 impl MemoryLog {
     pub fn new() -> Self {
-        let shared = Shared { state: Mutex::default(), changes: watch::Sender::new(()) };
-        MemoryLog { shared: Arc::new(shared) }
+        MemoryLog::default()
     }
 
     /// Sets the append time of later records, in milliseconds since 1970. It starts at 0.
@@ -83,12 +83,6 @@ impl MemoryLog {
         drop(state);
         self.shared.changes.send_replace(());
         Ok(offset)
-    }
-}
-
-impl Default for MemoryLog {
-    fn default() -> Self {
-        Self::new()
     }
 }
 

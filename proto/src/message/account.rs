@@ -2,8 +2,8 @@
 //!
 //! A change names the state that it was based on, so executing it twice changes nothing more.
 
-use super::share::{Member, ShareInfo, UserKey};
-use super::{DeviceAction, LoginDone, NewCredential, ShareTransfer, UserName};
+use super::share::{Member, ShareChange, ShareInfo, UserKey};
+use super::{Attr, DeviceAction, LoginDone, NewCredential, ShareHandover, UserName};
 use crate::ids::{Ino, Name, NamespaceId, Position, Time};
 use crate::login::CredentialId;
 use crate::seal::Key;
@@ -37,15 +37,20 @@ pub enum AccountRequest {
     /// → `Done`.
     DeleteShare { share: NamespaceId },
     /// From machine version 3. → `Done`, once the change is on disk.
-    TransferShare(Box<ShareTransfer>),
+    TransferShare(Box<ShareHandover>),
     /// From machine version 4, also for a revoked device. The first page is 0. → `DeviceActions`.
     DeviceActions { device: String, page: u32 },
+    /// From machine version 8. Lets a listing describe the caller's folders without a session in each. → `ShareRoots`.
+    ShareRoots,
+    /// From machine version 8. Fails if the share has changed since `version`. → `Done`.
+    AmendShare { share: NamespaceId, version: Position, change: ShareChange },
 }
 
 impl AccountRequest {
     /// The first machine version that knows this request.
     pub fn machine_version(&self) -> u32 {
         match self {
+            AccountRequest::ShareRoots | AccountRequest::AmendShare { .. } => 8,
             AccountRequest::DeviceActions { .. } => 4,
             AccountRequest::LeaveShare { .. } | AccountRequest::TransferShare(_) => 3,
             _ => 2,
@@ -88,6 +93,8 @@ pub enum AccountResponse {
         actions: Vec<DeviceAction>,
         next: Option<u32>,
     },
+    /// The root directories of the shares that the caller has created, except those with ACLs or extended attributes.
+    ShareRoots(Vec<Attr>),
 }
 
 impl AccountResponse {
@@ -132,7 +139,7 @@ impl ShareLogin {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ShareLogin> {
-        kfs_codec::msgpack::decode(bytes).ok()
+        crate::msgpack::decode(bytes).ok()
     }
 }
 

@@ -152,8 +152,8 @@ mod tests {
             // With named fields on the wire, without names in rows.
             let named = rmp_serde::to_vec_named(attributes).unwrap();
             let row = rmp_serde::to_vec(attributes).unwrap();
-            assert_eq!(kfs_codec::msgpack::decode::<Attributes>(&named).unwrap(), *attributes);
-            assert_eq!(kfs_codec::msgpack::decode::<Attributes>(&row).unwrap(), *attributes);
+            assert_eq!(crate::msgpack::decode::<Attributes>(&named).unwrap(), *attributes);
+            assert_eq!(crate::msgpack::decode::<Attributes>(&row).unwrap(), *attributes);
         }
         assert_eq!(rmp_serde::to_vec_named(&none).unwrap().len(), 4);
     }

@@ -77,6 +77,11 @@ pub enum Extension {
     Reserved,
     /// Modifier of [`Extension::CARRIER`], from machine version 7: looks up a whole path instead.
     Path(Box<super::PathLookup>),
+    /// Modifier of [`Folder::registration`](super::Folder::registration), from machine version 8: the symlink becomes
+    /// this share's folder. With the home's root instead, it records that a search has found no link.
+    ///
+    /// A new symlink needs no modifier. It becomes the folder of the share in its `rdev`, unless that share has one.
+    Folder(crate::NamespaceId),
 }
 
 impl Extension {
@@ -106,7 +111,7 @@ impl Response {
     }
 
     pub fn decode(payload: &[u8]) -> Option<Response> {
-        kfs_codec::msgpack::decode(payload).ok()
+        crate::msgpack::decode(payload).ok()
     }
 
     /// Encrypts a reply's payload if it is a response: frames only authenticate payloads, and responses contain names.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShareTransfer {
+pub struct ShareHandover {
     pub share: NamespaceId,
     /// The transfer fails if the share has changed since.
     pub version: Position,
@@ -26,12 +26,12 @@ pub struct OwnerKeys {
     pub secret: Bytes,
     /// Servers store it from machine version 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub proof: Option<TransferProof>,
+    pub proof: Option<HandoverProof>,
 }
 
 /// Shows the new owner who sent a share's secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransferProof {
+pub enum HandoverProof {
     /// The recipient must still check that the key in `user` is that user's.
     Giver {
         user: UserKey,
@@ -45,33 +45,33 @@ pub enum TransferProof {
     },
 }
 
-impl TransferProof {
+impl HandoverProof {
     pub fn by_giver(
         share: &ShareInfo,
         secret: &ShareSecret,
         giver: UserKey,
         pair: &KeyPair,
         to: &UserKey,
-    ) -> Result<TransferProof, KeyError> {
+    ) -> Result<HandoverProof, KeyError> {
         let tag = pair.authenticate(&to.public_key, statement(share, secret).as_bytes())?;
-        Ok(TransferProof::Giver { user: giver, tag })
+        Ok(HandoverProof::Giver { user: giver, tag })
     }
 
-    pub fn by_administrator(share: &ShareInfo, secret: &ShareSecret, home: &NamespaceKey) -> TransferProof {
-        TransferProof::Administrator { mac: home_mac(home, &statement(share, secret)).into() }
+    pub fn by_administrator(share: &ShareInfo, secret: &ShareSecret, home: &NamespaceKey) -> HandoverProof {
+        HandoverProof::Administrator { mac: home_mac(home, &statement(share, secret)).into() }
     }
 
     /// `pair` and `home` are the recipient's.
     pub fn verify(&self, share: &ShareInfo, secret: &ShareSecret, pair: &KeyPair, home: &NamespaceKey) -> bool {
         let statement = statement(share, secret);
         match self {
-            TransferProof::Giver { user, tag } => pair.is_authentic(&user.public_key, statement.as_bytes(), tag),
-            TransferProof::Administrator { mac } => home_mac(home, &statement) == *mac,
+            HandoverProof::Giver { user, tag } => pair.is_authentic(&user.public_key, statement.as_bytes(), tag),
+            HandoverProof::Administrator { mac } => home_mac(home, &statement) == *mac,
         }
     }
 }
 
-impl ShareTransfer {
+impl ShareHandover {
     pub const MACHINE_VERSION: u32 = 3;
 
     /// `share` is the owner's view. `previous` is `None` if that user was removed.
@@ -80,7 +80,7 @@ impl ShareTransfer {
         share: &ShareInfo,
         to: &UserKey,
         previous: Option<&UserKey>,
-    ) -> Result<ShareTransfer, KeyError> {
+    ) -> Result<ShareHandover, KeyError> {
         let ShareInfo { namespace, key_epoch, version, .. } = *share;
         let key = secret.key(key_epoch).ok_or(KeyError::Sealed)?;
         let writer = |user: &UserKey| -> Result<Member, KeyError> {
@@ -93,7 +93,7 @@ impl ShareTransfer {
                 mac,
             ))
         };
-        Ok(ShareTransfer {
+        Ok(ShareHandover {
             share: namespace,
             version,
             to: OwnerKeys {

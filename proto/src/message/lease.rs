@@ -1,6 +1,6 @@
 //! Cache leases and the notifications that invalidate them, so that clients can cache without polling.
 
-use super::attr::FileKind;
+use super::attr::{Attr, FileKind};
 use super::quota::Resource;
 use super::refusal::Refusal;
 use super::reply::Outcome;
@@ -17,6 +17,15 @@ pub enum Lease {
     Inode(Ino),
     /// A file's extent map, its size and its times.
     Content(Ino),
+}
+
+/// The lease that covers an inode's attributes.
+pub fn covering_lease(attr: &Attr) -> Lease {
+    match (attr.kind, attr.parent) {
+        (FileKind::Dir, _) => Lease::Dir(attr.ino),
+        (_, Some(dir)) => Lease::Dir(dir),
+        (_, None) => Lease::Inode(attr.ino),
+    }
 }
 
 impl Lease {

@@ -21,6 +21,9 @@ pub enum LoginRequest {
         credential: CredentialId,
         #[serde(with = "serde_bytes")]
         ke1: Vec<u8>,
+        /// The client's [`LoginRequest::PROTOCOL`]. Clients up to 0.1.5 send none.
+        #[serde(default)]
+        protocol: Option<u32>,
     },
     /// Sent as frame number 2.
     Finish {
@@ -31,6 +34,11 @@ pub enum LoginRequest {
         #[serde(with = "serde_bytes")]
         ke3: Vec<u8>,
     },
+}
+
+impl LoginRequest {
+    /// Raise this when later servers may need to tell today's clients from earlier ones.
+    pub const PROTOCOL: u32 = 1;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +59,8 @@ pub enum LoginReply {
         sealed: Vec<u8>,
     },
     Refused,
+    /// The server no longer supports the client's protocol. A client that names none could not decode this.
+    Upgrade,
 }
 
 /// The session parameters and keys that a successful login returns.
@@ -87,6 +97,9 @@ pub struct LoginDone {
     pub quote_ms: u64,
     /// The server's clock, in milliseconds since 1970.
     pub server_time_ms: i64,
+    /// The cluster's machine version. It is absent from servers up to 0.1.5, and from the login to a share.
+    #[serde(default)]
+    pub machine_version: Option<u32>,
 }
 
 impl LoginDone {

@@ -44,6 +44,11 @@ impl Attr {
     /// The size that every directory reports.
     pub const DIR_BYTES: u64 = 4096;
 
+    /// The share whose [folder](super::Folder) this symlink is, or was at that time.
+    pub fn folder_of(&self) -> Option<crate::NamespaceId> {
+        (self.kind == FileKind::Symlink && self.rdev != 0).then_some(crate::NamespaceId(self.rdev))
+    }
+
     /// The attributes of a new inode in the directory `parent`.
     pub fn made(ino: Ino, parent: &Attr, new: &NewInode, time: Time, version: Position) -> Attr {
         let Inherited { mode, gid, rights } = Inherited::of(parent, new);

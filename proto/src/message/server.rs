@@ -55,6 +55,9 @@ pub enum ServerRecord {
         /// the same state but lack referenced chunks, so it must fetch a state copy.
         #[serde(default)]
         uploads_lost: bool,
+        /// The state comes from a backup or restore point, so the epoch suspends all memberships.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_restore: bool,
     },
     /// Advances log time by at most `elapsed_ms`, the monotonic time since this run's previous tick.
     Tick {

@@ -62,6 +62,53 @@ pub struct ShareInfo {
     /// Only the owner of a transferred share gets these.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner_keys: Option<Box<OwnerKeys>>,
+    #[serde(default, skip_serializing_if = "Folder::is_unknown")]
+    pub folder: Folder,
+    /// The most content that the share may hold. It also counts against the owner's quota.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit_bytes: Option<u64>,
+    /// Those of `members` who get no session until the owner confirms them, because a restore may have undone their
+    /// removal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suspended: Vec<UserName>,
+}
+
+/// A change of a share that needs no key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShareChange {
+    /// Sets [`ShareInfo::limit_bytes`].
+    Limit(Option<u64>),
+    /// Takes these users out of [`ShareInfo::suspended`].
+    Confirm(Vec<UserName>),
+}
+
+/// Where a user's home shows a share. The folder is stored as a symlink, and clients show the share's root instead.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Folder {
+    /// No client has registered it. That is the case for members, and for a share that 0.1 has made.
+    #[default]
+    Unknown,
+    /// The share appears only under `/Shared`.
+    Missing,
+    At(Ino),
+}
+
+impl Folder {
+    /// The mode of a folder's link. No system call can give it to a copy of the link.
+    pub const LINK_MODE: u32 = 0o1777;
+
+    pub fn link(self) -> Option<Ino> {
+        if let Folder::At(link) = self { Some(link) } else { None }
+    }
+
+    /// The operation that [`Extension::Folder`](super::Extension::Folder) modifies.
+    pub fn registration(link: Ino) -> super::Op {
+        super::Op::Upload(super::Upload::Setattr { ino: link, change: super::AttrChange::default() })
+    }
+
+    fn is_unknown(&self) -> bool {
+        *self == Folder::Unknown
+    }
 }
 
 impl ShareInfo {
@@ -73,6 +120,11 @@ impl ShareInfo {
 
     pub fn current_owner(&self) -> &UserName {
         self.transferred_to.as_ref().unwrap_or(&self.owner)
+    }
+
+    /// Whether the user's folder for this share cannot be removed or replaced, because that would leave members behind.
+    pub fn keeps_folder(&self) -> bool {
+        self.role.is_some() && !self.members.is_empty()
     }
 
     /// A share without members, as a user without a role sees it.
@@ -92,6 +144,9 @@ impl ShareInfo {
             transferred_to: None,
             is_owner_removed: false,
             owner_keys: None,
+            folder: Folder::Unknown,
+            limit_bytes: None,
+            suspended: Vec::new(),
         }
     }
 }

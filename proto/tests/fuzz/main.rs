@@ -60,7 +60,7 @@ fn message<T: Serialize + DeserializeOwned>(choices: &mut Choices) -> bool {
     let encode = |message: &T| rmp_serde::to_vec_named(message).expect("encodes");
     let sample = encode(&choices.value());
     let input = choices.mutate(&sample);
-    let Some(decoded) = msgpack::decode_with_both::<T>(&input) else {
+    let Ok(decoded) = proto::msgpack::decode::<T>(&input) else {
         assert_ne!(input, sample, "a valid message was refused");
         return false;
     };

@@ -7,8 +7,10 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
     for bom in ["", "\u{feff}"] {
         for line_end in ["\n", "\r\n", "\r"] {
             let text = format!("{bom}{}", text.replace('\n', line_end));
-            forms.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
-            forms.push(text.encode_utf16().flat_map(u16::to_be_bytes).collect());
+            if !bom.is_empty() {
+                forms.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
+                forms.push(text.encode_utf16().flat_map(u16::to_be_bytes).collect());
+            }
             forms.push(text.into_bytes());
         }
     }

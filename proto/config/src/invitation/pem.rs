@@ -2,7 +2,7 @@
 //!
 //! Each is decoded and encoded again, so a private key that shares a file with a CA stays behind.
 
-use crate::log::kafka::tls;
+use kfs_kafka::logins::tls;
 use openssl::error::ErrorStack;
 use openssl::pkcs12::Pkcs12;
 use openssl::pkey::{PKey, Private};

@@ -1,7 +1,7 @@
 //! Translates `sasl.jaas.config`: `MODULE FLAG NAME=VALUE ...;`. Errors never quote the text, which holds a password.
 
 use super::{Translated, USE_TOKEN_COMMAND, truststore};
-use crate::log::kafka::msk;
+use kfs_kafka::logins::msk;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -65,9 +65,7 @@ fn token_endpoint(file: &Path, options: &BTreeMap<&str, String>) -> Result<Trans
         return Err(format!("oauth.{option} has no translation: {USE_TOKEN_COMMAND}"));
     }
     if get("ssl.keystore.location").or(get("ssl.keystore.key")).is_some() {
-        crate::config::warn_once(
-            "kfs sends no client certificate to the token endpoint; if it needs one, use `token_command`",
-        );
+        crate::warn_once("kfs sends no client certificate to the token endpoint; if it needs one, use `token_command`");
     }
     let mut translated = truststore(file, ["https.ca.location", "https.ca.pem"], get)?;
     translated.extend(get("token.endpoint.uri").map(|_| ("sasl.oauthbearer.method", "oidc".to_owned())));

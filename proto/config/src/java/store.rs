@@ -1,7 +1,7 @@
 //! Reads Java's key and trust stores. The content decides the format, because keytool writes PKCS#12 under any name.
 
 use super::jks;
-use crate::log::kafka::tls;
+use kfs_kafka::logins::tls;
 use openssl::pkcs12::Pkcs12;
 use openssl::pkey::PKey;
 use openssl::x509::X509;

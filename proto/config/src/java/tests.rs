@@ -92,14 +92,14 @@ fn the_format_is_detected_whatever_the_name_and_encoding() {
     for text in ["\u{feff}bootstrap.servers=a:1\r\n", "\u{feff}# kfs\rbrokers = 'a:1'\r"] {
         for file in ["client.properties", "client.conf"].map(|name| dir.path().join(name)) {
             std::fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).expect("writes");
-            assert_eq!(crate::config::file::read(&file).expect("reads").brokers.as_deref(), Some("a:1"));
+            assert_eq!(crate::file::read(&file).expect("reads").brokers.as_deref(), Some("a:1"));
         }
     }
     assert!(!is_properties(Path::new("kfs.conf"), "[kafka]\nsasl.mechanism = 'PLAIN'"));
 }
 
 fn sample(name: &str) -> String {
-    format!("{}/samples/java/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/../samples/java/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
 #[test]
@@ -148,7 +148,6 @@ fn a_jks_keystore_gives_its_key_and_chain() {
 }
 
 #[test]
-#[cfg(feature = "oidc")]
 fn the_oidc_logins_of_kafka_and_strimzi_keep_the_endpoints_ca() {
     let kafka = "sasl.oauthbearer.jwt.retriever.class=a.ClientCredentialsJwtRetriever
         sasl.oauthbearer.client.credentials.client.id=me

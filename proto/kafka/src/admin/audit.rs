@@ -1,10 +1,12 @@
 //! Compares the topics' settings with what kfs needs.
 
 use super::inspect::{Inspector, TopicState};
-use super::policy::{self, DAY_MS, MIN_MESSAGE_BYTES, MINUTE_MS};
-use super::script;
-use super::settings::KafkaSettings;
-use crate::log::{LogError, Topic};
+use crate::settings::KafkaSettings;
+use crate::settings::policy;
+use crate::settings::policy::{DAY_MS, MIN_MESSAGE_BYTES, MINUTE_MS};
+use crate::settings::script;
+use kfs_base::escape::quoted;
+use proto::log::{LogError, Topic};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,9 +21,6 @@ pub struct Issue {
     pub severity: Severity,
     pub message: String,
     pub fix: String,
-    /// The `KEY=VALUE` that corrects it, if `kafka-configs.sh` can.
-    #[serde(skip)]
-    pub(super) assignment: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -64,7 +63,7 @@ pub fn retention(settings: &KafkaSettings) -> Result<BTreeMap<Topic, Duration>, 
     Ok(configs.iter().filter_map(|(topic, values)| Some((*topic, limit(values)?))).collect())
 }
 
-pub(super) fn check_with(inspector: &Inspector, settings: &KafkaSettings) -> Result<Vec<Issue>, LogError> {
+pub(crate) fn check_with(inspector: &Inspector, settings: &KafkaSettings) -> Result<Vec<Issue>, LogError> {
     let survey = inspector.survey()?;
     // The embedded broker has no settings, and does not reply to a request for them.
     if inspector.is_embedded() {
@@ -86,9 +85,9 @@ pub(super) fn check_with(inspector: &Inspector, settings: &KafkaSettings) -> Res
     Ok(issues)
 }
 
-pub(super) fn alter_command(settings: &KafkaSettings, topic: &str, assignments: &str) -> String {
-    let (tool, topic) = (script::tool("kafka-configs.sh", settings), script::quote(topic));
-    format!("{tool} --alter --entity-type topics --entity-name {topic} --add-config {assignments}")
+fn alter_command(settings: &KafkaSettings, topic: &str, assignment: &str) -> String {
+    let (tool, topic) = (script::tool("kafka-configs.sh", settings), quoted(topic));
+    format!("{tool} --alter --entity-type topics --entity-name {topic} --add-config {assignment}")
 }
 
 fn unreadable(topic: String) -> Issue {
@@ -98,7 +97,6 @@ fn unreadable(topic: String) -> Issue {
         topic,
         setting: None,
         severity: Severity::Advisory,
-        assignment: None,
     }
 }
 
@@ -126,13 +124,12 @@ impl TopicDescription {
                 severity => (severity, ""),
             };
             let safe = wanted.iter().find(|(key, value)| *key == setting && self.judge(key, value).is_none());
-            let assignment = safe.map(|(key, value)| format!("{key}={value}"));
-            let fix = match &assignment {
-                Some(assignment) => alter_command(settings, &topic, assignment),
+            let fix = match safe {
+                Some((key, value)) => alter_command(settings, &topic, &format!("{key}={value}")),
                 None => "add replicas with kafka-reassign-partitions.sh".to_owned(),
             };
             let message = format!("topic {topic} has {setting}={}{note}, so {effect}", value.escape_debug());
-            Some(Issue { topic: topic.clone(), setting: Some(setting), severity, message, fix, assignment })
+            Some(Issue { topic: topic.clone(), setting: Some(setting), severity, message, fix })
         };
         let keys = policy::wanted(settings, self.topic, self.replicas).into_iter().map(|(key, _)| key);
         keys.chain(["replication.factor"]).filter_map(issue).collect()
@@ -187,9 +184,9 @@ impl TopicDescription {
 
 #[cfg(test)]
 mod tests {
-    use super::super::policy::TopicOption;
     use super::Severity::*;
     use super::*;
+    use crate::settings::policy::TopicOption;
 
     fn issues(settings: &KafkaSettings, topic: Topic, brokers: usize, replicas: u32, change: &str) -> Vec<Issue> {
         let wanted = policy::wanted(settings, topic, replicas).into_iter();

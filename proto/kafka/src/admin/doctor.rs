@@ -7,13 +7,15 @@ mod listener;
 
 pub use connection::test_connection;
 
-use super::acl::{self, Operation, Resource, Role};
 use super::inspect::{Inspector, Survey, TopicState};
-use super::settings::KafkaSettings;
-use super::{audit, faults, topics};
-use crate::log::Topic;
-use crate::print::report::Report;
+use super::{audit, topics};
+use crate::settings::KafkaSettings;
+use crate::settings::acl;
+use crate::settings::acl::{Operation, Resource, Role};
+use crate::view::faults;
 use connection::{connect, unverified_by};
+use kfs_base::print::report::Report;
+use proto::log::Topic;
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeMap;
 

@@ -5,11 +5,12 @@ mod rights;
 
 pub(super) use admin::Refusal;
 
-use super::client::{self, Callbacks, refusal};
-use super::cluster::Cluster;
-use super::query::retry_query;
-use super::settings::KafkaSettings;
-use crate::log::{LogError, Topic, block_on};
+use crate::settings::KafkaSettings;
+use crate::sockets::client;
+use crate::sockets::client::{Callbacks, refusal};
+use crate::view::cluster::Cluster;
+use crate::view::query::retry_query;
+use proto::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -18,21 +19,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) struct Inspector {
+pub(crate) struct Inspector {
     pub cluster: Cluster,
     /// Unlike rdkafka's admin client, a consumer reports why a connection failed.
     consumer: Arc<BaseConsumer<Callbacks>>,
 }
 
 #[derive(Default)]
-pub(super) struct Survey {
+pub(crate) struct Survey {
     /// Advertised addresses by broker id.
     pub brokers: BTreeMap<i32, String>,
     pub topics: BTreeMap<Topic, TopicState>,
 }
 
 #[derive(PartialEq, Eq)]
-pub(super) enum TopicState {
+pub(crate) enum TopicState {
     Missing,
     /// Without Describe, Kafka does not say whether the topic exists.
     Forbidden,
@@ -128,7 +129,7 @@ impl Survey {
     }
 }
 
-pub(super) fn topic_state(metadata: &Metadata) -> Result<TopicState, KafkaError> {
+pub(crate) fn topic_state(metadata: &Metadata) -> Result<TopicState, KafkaError> {
     let Some(found) = metadata.topics().first() else { return Ok(TopicState::Missing) };
     match found.error().map(RDKafkaErrorCode::from) {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Ok(TopicState::Forbidden),

@@ -2,15 +2,16 @@
 //!
 //! It never creates a topic. It has no thread: the client's events are served only during a call.
 
-use super::acl::Operation;
-use super::client::{self, Callbacks};
-use super::cluster::Cluster;
 use super::inspect::{Inspector, TopicState, topic_state};
-use super::native::ClientKind;
-use super::query::{MISSING_AFTER, retry_query};
-use super::settings::KafkaSettings;
-use crate::log::{LogError, Topic};
+use crate::settings::KafkaSettings;
+use crate::settings::acl::Operation;
+use crate::sockets::client;
+use crate::sockets::client::Callbacks;
+use crate::sockets::native::ClientKind;
+use crate::view::cluster::Cluster;
+use crate::view::query::{MISSING_AFTER, retry_query};
 use bytes::Bytes;
+use proto::log::{LogError, Topic};
 use rdkafka::client::Client;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
@@ -186,7 +187,7 @@ impl ProducerContext for Callbacks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::kafka::tests::mocked;
+    use crate::tests::mocked;
     use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
     #[test]

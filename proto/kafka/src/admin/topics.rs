@@ -4,13 +4,13 @@ mod grow;
 
 pub use grow::{grow_commands, grow_reply_topics};
 
-use super::adapter::KafkaLog;
 use super::inspect::{Inspector, Refusal, Survey, TopicState};
-use super::policy::TopicConfig;
-use super::settings::KafkaSettings;
-use super::{acl, audit, policy, script};
-use crate::log::connection::Backoff;
-use crate::log::{Log, LogError, Start, Topic};
+use crate::connection::Backoff;
+use crate::io::adapter::KafkaLog;
+use crate::settings::KafkaSettings;
+use crate::settings::policy::TopicConfig;
+use crate::settings::{acl, policy, script};
+use proto::log::{Log, LogError, Start, Topic};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -141,16 +141,6 @@ fn create_within_policy(
     }
 }
 
-/// One command for each topic with wrong settings. Empty if Kafka does not show them promptly; [`audit::check`] says why.
-pub fn mending_commands(settings: &KafkaSettings) -> Vec<String> {
-    let issues = audit::check(&with_short_timeout(settings)).unwrap_or_default();
-    let command = |of_topic: &[audit::Issue]| {
-        let assignments: Vec<&str> = of_topic.iter().filter_map(|issue| issue.assignment.as_deref()).collect();
-        (!assignments.is_empty()).then(|| audit::alter_command(settings, &of_topic[0].topic, &assignments.join(",")))
-    };
-    issues.chunk_by(|one, other| one.topic == other.topic).filter_map(command).collect()
-}
-
 fn with_short_timeout(settings: &KafkaSettings) -> KafkaSettings {
     KafkaSettings { timeout: settings.timeout.min(OPTIONAL_QUERY_TIMEOUT), ..settings.clone() }
 }
@@ -158,7 +148,7 @@ fn with_short_timeout(settings: &KafkaSettings) -> KafkaSettings {
 /// Waits until all partitions can be read. Kafka confirms a new topic before its brokers know of it.
 fn await_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<(), LogError> {
     let (started, limit) = (Instant::now(), settings.timeout.saturating_mul(NEW_TOPIC_TIMEOUTS));
-    let seed = u64::from_le_bytes(crate::random::random());
+    let seed = u64::from_le_bytes(proto::random::random());
     let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1), seed);
     let mut has_logged = false;
     loop {
@@ -255,7 +245,7 @@ fn survey(inspector: &Inspector, settings: &KafkaSettings) -> Result<Survey, Log
     Ok(survey)
 }
 
-pub(super) fn check_partitions(settings: &KafkaSettings, survey: &Survey) -> Result<(), LogError> {
+pub(crate) fn check_partitions(settings: &KafkaSettings, survey: &Survey) -> Result<(), LogError> {
     for (&topic, state) in &survey.topics {
         let partitions = settings.layout().partitions(topic);
         if matches!(state, TopicState::Present { leaders, .. } if leaders.len() < partitions as usize) {

@@ -19,7 +19,7 @@ const FAST_SAMPLES: u32 = 3;
 const RETRY_LARGE_AFTER: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::log) enum FetchSize {
+pub(crate) enum FetchSize {
     Large,
     /// About one record of content.
     Small,

@@ -1,6 +1,6 @@
 //! Estimates how long a record waited in Kafka, although the broker's clock may differ from this machine's.
 
-use crate::log::Record;
+use proto::log::Record;
 use std::time::Duration;
 
 /// Compares each record of one partition with the one that arrived fastest.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 /// Fewer bytes in a sample may be only polls and metadata.
-pub(in crate::log) const TRANSFER_BYTES: u64 = 8 << 10;
+pub(crate) const TRANSFER_BYTES: u64 = 8 << 10;
 
 /// A client's sockets now, and their traffic since the previous sample.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::log) struct Traffic {
+pub(crate) struct Traffic {
     /// Connections on which a broker has replied.
     pub ready: usize,
     /// Connections that await their first reply.
@@ -20,7 +20,7 @@ pub(in crate::log) struct Traffic {
 
 /// A client's activity since the previous sample.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::log) struct Sample {
+pub(crate) struct Sample {
     pub elapsed: Duration,
     pub traffic: Traffic,
     /// The client needs nothing from Kafka.

@@ -3,8 +3,8 @@
 //! The mock cluster cannot wake a waiting fetch, so consumers poll it every millisecond. The proxy holds a fetch that
 //! repeats the previous one's offsets until a record has been produced.
 
-use crate::mutex::lock;
 use bytes::Buf;
+use kfs_base::mutex::lock;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -178,9 +178,9 @@ fn string<'a>(request: &mut &'a [u8]) -> Option<&'a [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::embedded::EmbeddedBroker;
-    use crate::log::kafka::{KafkaLog, KafkaSettings};
-    use crate::log::{Log, Start, Topic};
+    use crate::embedded::EmbeddedBroker;
+    use crate::{KafkaLog, KafkaSettings};
+    use proto::log::{Log, Start, Topic};
     use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
     use rdkafka::{ClientConfig, ClientContext, Offset, Statistics, TopicPartitionList};
     use std::sync::atomic::AtomicI64;

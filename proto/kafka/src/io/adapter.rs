@@ -1,16 +1,18 @@
 //! Implements [`Log`] with the producers and consumers of one cluster.
 
-use super::client::{self, refusal};
-use super::cluster::{Cluster, MAX_ATTEMPT_TIMEOUT, MIN_ATTEMPT_TIMEOUT};
 use super::producer::{Order, Producer};
-use super::query::{bounds, retry_query};
 use super::reader::{self, Spares};
-use super::settings::KafkaSettings;
-use super::sockets::Direction;
-use super::{acl, diagnosis, warm_up};
-use crate::log::{Appended, Consumer, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
-use crate::mutex::lock;
+use crate::settings::KafkaSettings;
+use crate::settings::acl;
+use crate::sockets::Direction;
+use crate::sockets::client;
+use crate::sockets::client::refusal;
+use crate::sockets::warm_up;
+use crate::view::cluster::{Cluster, MAX_ATTEMPT_TIMEOUT, MIN_ATTEMPT_TIMEOUT};
+use crate::view::query::{bounds, retry_query};
 use bytes::Bytes;
+use kfs_base::mutex::lock;
+use proto::log::{Appended, Consumer, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Topic, block_on};
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
@@ -27,10 +29,10 @@ const MIN_PREPARED_BYTES: u64 = 4 << 20;
 /// The Kafka log of one kfs cluster. After a drop it sends queued appends for up to one more second, so callers must
 /// await those that matter.
 pub struct KafkaLog {
-    pub(super) cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Cluster>,
     /// Indexed by [`Cluster::producer_index`].
-    pub(super) producers: [Arc<Producer>; 4],
-    pub(super) spares: Spares,
+    pub(crate) producers: [Arc<Producer>; 4],
+    pub(crate) spares: Spares,
     /// Kept only until its first error, because it caches leaders for 15 minutes.
     admin: Mutex<Option<Arc<AdminClient<client::Callbacks>>>>,
 }
@@ -105,7 +107,7 @@ impl KafkaLog {
         self.cluster.embedded
     }
 
-    pub(super) fn producer(&self, topic: Topic) -> &Arc<Producer> {
+    pub(crate) fn producer(&self, topic: Topic) -> &Arc<Producer> {
         &self.producers[self.cluster.producer_index(topic)]
     }
 
@@ -243,7 +245,7 @@ impl Log for KafkaLog {
                         brokers: self.cluster.settings.brokers.clone(),
                         reason: format!(
                             "{} {name}/{partition} was not trimmed by its leader: {code}",
-                            diagnosis::SUBJECT
+                            proto::log::FAULT_SUBJECT
                         ),
                     }))
                 }

@@ -1,6 +1,6 @@
 //! The extra connections, called lanes, of one producer or consumer of content.
 //!
-//! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [budget](super::budget) how many may open.
+//! * Each lane is a librdkafka client of its own. [`Growth`] decides how many help, and the [budget](crate::sockets::budget) how many may open.
 //! * A lane is expendable: it closes at its first problem, which is never reported. Its owner repeats its work.
 //! * A broker that rejects a lane has reached its limit for this address, so the process gives lanes back.
 //! * Opening and closing block, so they run on detached threads.
@@ -8,34 +8,34 @@
 #[cfg(test)]
 mod tests;
 
-use super::budget::PoolId;
-use super::client::Callbacks;
-use super::cluster::Cluster;
-use super::link::Link;
-use super::sockets::{Direction, Sockets};
-use super::view::View;
-use crate::log::connection::growth::{Carriers, Flow, Growth};
+use crate::connection::growth::{Carriers, Flow, Growth};
+use crate::sockets::budget::PoolId;
+use crate::sockets::client::Callbacks;
+use crate::sockets::{Direction, Sockets};
+use crate::view::View;
+use crate::view::cluster::Cluster;
+use crate::view::link::Link;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// How long a lane may take to log in and to reach its leader.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 /// A lane that waits this long for its broker is given up.
-pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
+pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// A quota reflects a lower rate only after some seconds, so throttling within this time closes no further lanes.
 const THROTTLE_SETTLE_TIME: Duration = Duration::from_secs(4);
 const CHECK_INTERVAL: Duration = Duration::from_millis(40);
 /// Spreads the logins of one step, which cost the broker CPU time.
 const OPEN_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) trait Lane: Send + 'static {
+pub(crate) trait Lane: Send + 'static {
     fn callbacks(&self) -> &Callbacks;
 
     fn has_failed(&self) -> bool;
 }
 
-pub(super) struct Pool<T> {
+pub(crate) struct Pool<T> {
     id: PoolId,
     direction: Direction,
     view: Arc<View>,
@@ -57,7 +57,7 @@ struct Opening<T> {
 
 impl<T: Lane> Pool<T> {
     pub fn new(cluster: &Cluster, direction: Direction) -> Pool<T> {
-        let (seed, now) = (u64::from_le_bytes(crate::random::random()), Instant::now());
+        let (seed, now) = (u64::from_le_bytes(proto::random::random()), Instant::now());
         Pool {
             id: PoolId(seed),
             direction,
@@ -122,7 +122,7 @@ impl<T: Lane> Pool<T> {
             let Some(permit) = self.view.lane_permit() else { break };
             let open = opener();
             let sockets = permit.0.clone();
-            let thread = super::warm_up::spawn(move || {
+            let thread = crate::sockets::warm_up::spawn(move || {
                 std::thread::sleep(OPEN_INTERVAL * step as u32);
                 open(Callbacks::for_lane(permit))
             });

@@ -11,13 +11,13 @@ use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
 use std::ffi::CString;
 
 /// Owns a record's memory until its delivery report. The report's payload is invalid once this is dropped.
-pub(super) struct Queued<T> {
+pub(crate) struct Queued<T> {
     pub receipt: T,
     pub value: Bytes,
 }
 
 /// Returns the receipt if no delivery report will come.
-pub(super) fn produce<T, C>(
+pub(crate) fn produce<T, C>(
     producer: &BaseProducer<C>,
     topic: &str,
     partition: i32,

@@ -10,22 +10,25 @@
 
 mod lanes;
 
-use super::acl::{self, Operation};
-use super::client::{self, Callbacks, LastError};
-use super::cluster::Cluster;
-use super::native::{self, ClientKind, Native};
-use super::policy::MIN_MESSAGE_BYTES;
 use super::produce::{Queued, produce};
 use super::supervisor::Supervisor;
-use super::view::View;
-use super::{incidents, warm_up};
-use crate::clock::monotonic_ms;
-use crate::inline;
-use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
-use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
-use crate::mutex::{lock, read_lock, write_lock};
+use crate::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
+use crate::settings::acl;
+use crate::settings::acl::Operation;
+use crate::settings::policy::MIN_MESSAGE_BYTES;
+use crate::sockets::client;
+use crate::sockets::client::{Callbacks, LastError};
+use crate::sockets::native;
+use crate::sockets::native::{ClientKind, Native};
+use crate::sockets::{incidents, warm_up};
+use crate::view::View;
+use crate::view::cluster::Cluster;
 use bytes::Bytes;
+use kfs_base::mutex::{lock, read_lock, write_lock};
 use lanes::Lanes;
+use proto::clock::monotonic_ms;
+use proto::inline;
+use proto::log::{LogError, MAX_RECORD_BYTES, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
@@ -58,7 +61,7 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 /// How long a closing producer continues to send its queue.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct Producer {
+pub(crate) struct Producer {
     config: ClientConfig,
     name: &'static str,
     is_bulk: bool,
@@ -74,13 +77,13 @@ pub(super) struct Producer {
 
 /// Whether a record must follow the producer's earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
+pub(crate) enum Order {
     Kept,
     Any,
 }
 
 /// A record's place in the log.
-pub(super) struct Stored {
+pub(crate) struct Stored {
     pub offset: u64,
     /// The leader's clock, if the topic has `LogAppendTime`.
     pub append_time_ms: Option<i64>,
@@ -111,7 +114,7 @@ impl Drop for Running {
 }
 
 impl Producer {
-    pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Arc<Self> {
         let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
         let batch_bytes = if bulk && !durable { DOWNLOAD_BATCH_BYTES } else { MAX_RECORD_BYTES };
@@ -165,7 +168,7 @@ impl Producer {
         })
     }
 
-    pub(super) fn append(
+    pub(crate) fn append(
         self: &Arc<Self>,
         cluster: &Arc<Cluster>,
         topic: Topic,
@@ -175,7 +178,7 @@ impl Producer {
         self.append_in(Order::Kept, cluster, topic, partition, value)
     }
 
-    pub(super) fn append_in(
+    pub(crate) fn append_in(
         self: &Arc<Self>,
         order: Order,
         cluster: &Arc<Cluster>,
@@ -197,7 +200,7 @@ impl Producer {
     }
 
     /// Runs a query on the producer's client, which is opened if necessary.
-    pub(super) fn with_client<T>(
+    pub(crate) fn with_client<T>(
         self: &Arc<Self>,
         query: impl Fn(&Client<Delivery>, &LastError) -> Result<T, LogError>,
     ) -> Result<T, LogError> {
@@ -214,7 +217,7 @@ impl Producer {
     }
 
     /// Opens the producer and connects it in the background, unless it has sent records already.
-    pub(super) fn warm_up(self: &Arc<Self>, topic: Topic, partition: Option<u32>) {
+    pub(crate) fn warm_up(self: &Arc<Self>, topic: Topic, partition: Option<u32>) {
         if let Ok(running) = self.running()
             && running.producer.context().reports.load(Ordering::Relaxed) == 0
         {
@@ -225,7 +228,7 @@ impl Producer {
     }
 
     /// Opens the producer and has its thread look at the lanes now.
-    pub(super) fn expect_transfer(self: &Arc<Self>, topic: Topic) {
+    pub(crate) fn expect_transfer(self: &Arc<Self>, topic: Topic) {
         self.lanes.expect(topic);
         match self.current() {
             Some(running) => running.thread.unpark(),
@@ -234,7 +237,7 @@ impl Producer {
     }
 
     /// Makes the polling thread handle the next delivery report immediately.
-    pub(super) fn hurry(&self) {
+    pub(crate) fn hurry(&self) {
         if let Some(running) = self.current()
             && !running.signals.hurry.swap(true, Ordering::Relaxed)
         {
@@ -243,7 +246,7 @@ impl Producer {
     }
 
     /// Fails all unacknowledged records.
-    pub(super) fn purge(&self) {
+    pub(crate) fn purge(&self) {
         let mut purges = write_lock(&self.purges);
         *purges += 1;
         self.purge_ends_ms.store(monotonic_ms() + PURGE_DELAY_MS, Ordering::Relaxed);
@@ -254,7 +257,7 @@ impl Producer {
     }
 
     #[cfg(test)]
-    pub(super) fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.current().is_some()
     }
 
@@ -435,7 +438,7 @@ fn drain_reports(producer: &BaseProducer<Delivery>, reports: &AtomicU64) {
 }
 
 /// Where a record's delivery report goes.
-pub(super) struct Receipt {
+pub(crate) struct Receipt {
     cluster: Arc<Cluster>,
     topic: Topic,
     partition: u32,
@@ -496,7 +499,7 @@ impl Receipt {
 }
 
 #[derive(Default)]
-pub(super) struct Delivery {
+pub(crate) struct Delivery {
     owner: Weak<Producer>,
     callbacks: Callbacks,
     /// The number of delivery reports so far.

@@ -20,21 +20,23 @@ mod recovery;
 mod spares;
 mod stripes;
 
-pub(super) use spares::Spares;
+pub use spares::Spares;
 
-use super::client::{self, Callbacks, LastError, refusal, serve_events};
-use super::cluster::Cluster;
-use super::query::{bounds, query_leaders};
 use super::stalled::StallDetector;
 use super::supervisor::Supervisor;
-use super::{acl, incidents, native};
-use crate::log::connection::SETUP_TIMEOUT;
-use crate::log::consumer::{Poller, Sink};
-use crate::log::pause::Command;
-use crate::log::{Consumer, LogError, PauseHandle, Record, Start, Topic};
+use crate::connection::SETUP_TIMEOUT;
+use crate::settings::acl;
+use crate::sockets::client;
+use crate::sockets::client::{Callbacks, LastError, refusal, serve_events};
+use crate::sockets::{incidents, native};
+use crate::view::cluster::Cluster;
+use crate::view::query::{bounds, query_leaders};
 use bytes::Bytes;
 use fetcher::Fetcher;
 use profile::Profile;
+use proto::log::PauseCommand as Command;
+use proto::log::{Consumer, LogError, PauseHandle, Record, Start, Topic};
+use proto::log::{Poller, Sink};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message, Timestamp};
@@ -90,7 +92,7 @@ struct Fingerprint {
     epoch: Option<i32>,
 }
 
-pub(super) fn start(
+pub(crate) fn start(
     cluster: &Arc<Cluster>,
     spares: &Spares,
     starts: &[(Topic, u32, Start)],

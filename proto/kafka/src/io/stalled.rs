@@ -4,12 +4,12 @@
 //! has stalled if it had unread records at one check and has not advanced by the next. The consumer must also have
 //! drained its queue in between, or it may only be slow.
 
-use crate::log::Topic;
+use proto::log::Topic;
 use std::collections::BTreeMap;
 
 /// The result of the previous stall check.
 #[derive(Default)]
-pub(super) struct StallDetector {
+pub(crate) struct StallDetector {
     /// The position and the end offset of each partition with unread records.
     behind: BTreeMap<(Topic, u32), (u64, u64)>,
     drained: bool,
@@ -17,13 +17,13 @@ pub(super) struct StallDetector {
 
 impl StallDetector {
     /// Records that a poll found the queue empty.
-    pub(super) fn drained(&mut self) {
+    pub(crate) fn drained(&mut self) {
         self.drained = true;
     }
 
     /// Compares the positions with the end offsets. Returns a stalled partition, its position and its previous end
     /// offset.
-    pub(super) fn check(
+    pub(crate) fn check(
         &mut self,
         next: impl Iterator<Item = ((Topic, u32), u64)>,
         ends: &BTreeMap<(Topic, u32), u64>,

@@ -1,15 +1,15 @@
-//! Applies the [connection policy](crate::log::connection) to librdkafka clients.
+//! Applies the [connection policy](crate::connection) to librdkafka clients.
 
-use super::client::Callbacks;
-use super::cluster::Cluster;
-use super::link::Link;
-use super::view::View;
-use crate::log::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
+use crate::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
+use crate::sockets::client::Callbacks;
+use crate::view::View;
+use crate::view::cluster::Cluster;
+use crate::view::link::Link;
 use std::sync::Arc;
 use std::time::Instant;
 
 /// Samples one consumer or producer, and its successors.
-pub(super) struct Supervisor {
+pub(crate) struct Supervisor {
     pub policy: Policy,
     link: Link,
     view: Arc<View>,
@@ -21,7 +21,7 @@ impl Supervisor {
     pub fn new(cluster: &Cluster, is_bulk: bool) -> Supervisor {
         let link = &cluster.link;
         let fetch_size = link.state().bulk_fetch_size.filter(|_| is_bulk).unwrap_or(FetchSize::Large);
-        let policy = Policy::new(fetch_size, u64::from_le_bytes(crate::random::random()));
+        let policy = Policy::new(fetch_size, u64::from_le_bytes(proto::random::random()));
         Supervisor { policy, link: link.clone(), view: cluster.view.clone(), is_bulk, sampled_at: Instant::now() }
     }
 

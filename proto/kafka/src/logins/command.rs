@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 
-pub(super) fn run(command: &str, timeout: Duration) -> Result<String, String> {
+pub(crate) fn run(command: &str, timeout: Duration) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("cannot run: {error}");
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", command]).current_dir("/").process_group(0);

@@ -9,7 +9,7 @@ mod http;
 #[cfg(test)]
 mod tests;
 
-use super::settings::KafkaSettings;
+use crate::settings::KafkaSettings;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chain::Chain;
@@ -18,13 +18,13 @@ use environment::{Environment, Table};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
 
-pub(crate) const MECHANISM: &str = "AWS_MSK_IAM";
-pub(super) const MECHANISM_KEYS: [&str; 2] = ["sasl.mechanism", "sasl.mechanisms"];
+pub const MECHANISM: &str = "AWS_MSK_IAM";
+pub(crate) const MECHANISM_KEYS: [&str; 2] = ["sasl.mechanism", "sasl.mechanisms"];
 /// The property with the `aws*` options of `sasl.jaas.config`, as a JSON object.
-pub(crate) const OPTIONS: &str = "kfs.msk.jaas";
+pub const OPTIONS: &str = "kfs.msk.jaas";
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Login {
+pub(crate) struct Login {
     brokers: String,
     options: String,
     has_tls: bool,

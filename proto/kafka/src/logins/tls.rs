@@ -1,6 +1,6 @@
 //! Chooses the CAs for brokers and token endpoints, so that the bundled OpenSSL behaves like the system's.
 
-use super::properties::is_path;
+use crate::settings::properties::is_path;
 use openssl::provider::Provider;
 use rdkafka::ClientConfig;
 use std::ffi::OsString;
@@ -18,7 +18,7 @@ const SYSTEM_BUNDLES: [&str; 5] = [
 ];
 
 /// Sets the CA properties that the user has not set.
-pub(super) fn complete(config: &mut ClientConfig) {
+pub(crate) fn complete(config: &mut ClientConfig) {
     if config.get("ssl.keystore.location").is_some() {
         allow_legacy_stores();
     }
@@ -32,7 +32,7 @@ pub(super) fn complete(config: &mut ClientConfig) {
 }
 
 /// Replaces OpenSSL's complaint about a file that cannot be opened, which omits the path.
-pub(super) fn with_file_hint(config: &ClientConfig, reason: String) -> String {
+pub(crate) fn with_file_hint(config: &ClientConfig, reason: String) -> String {
     let named = config.config_map().into_iter().filter(|(key, path)| is_path(key, path) && reason.contains(key));
     let Some((key, path, error)) =
         named.filter_map(|(key, path)| Some((key, path, File::open(path).err()?))).min_by_key(|found| found.0)
@@ -43,7 +43,7 @@ pub(super) fn with_file_hint(config: &ClientConfig, reason: String) -> String {
 }
 
 /// Older tools encrypt PKCS#12 stores with RC2. If the provider is missing, opening such a store reports that.
-pub(crate) fn allow_legacy_stores() {
+pub fn allow_legacy_stores() {
     static LEGACY: OnceLock<Option<Provider>> = OnceLock::new();
     LEGACY.get_or_init(|| Provider::try_load(None, "legacy", true).ok());
 }

@@ -4,10 +4,11 @@
 //! in the background, so the source blocks a polling thread only when there is no valid token.
 
 use super::command::{COMMAND_TIMEOUT, run};
-use super::settings::KafkaSettings;
-use super::{msk, properties};
-use crate::mutex::lock;
-use crate::print::escape_controls;
+use super::msk;
+use crate::settings::KafkaSettings;
+use crate::settings::properties;
+use kfs_base::mutex::lock;
+use kfs_base::print::escape_controls;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ const PRINCIPAL: &std::ffi::CStr = c"kfs";
 static CACHES: Mutex<BTreeMap<Source, Arc<Mutex<Cache>>>> = Mutex::new(BTreeMap::new());
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Command(String),
     Msk(msk::Login),
 }
@@ -55,11 +56,11 @@ impl Source {
 }
 
 /// The `sasl.oauthbearer.config` that librdkafka hands back to [`for_callback`].
-pub(super) fn callback_argument(source: &Source) -> String {
+pub(crate) fn callback_argument(source: &Source) -> String {
     format!("{MARKER}{}", serde_json::to_string(source).expect("strings serialize"))
 }
 
-pub(super) fn for_callback(argument: Option<&str>) -> Result<OAuthToken, String> {
+pub(crate) fn for_callback(argument: Option<&str>) -> Result<OAuthToken, String> {
     let source: Option<Source> =
         argument.and_then(|argument| serde_json::from_str(argument.strip_prefix(MARKER)?).ok());
     get(&source.ok_or(
@@ -69,7 +70,7 @@ pub(super) fn for_callback(argument: Option<&str>) -> Result<OAuthToken, String>
 }
 
 /// Gives a token to a client whose events nobody polls, such as rdkafka's admin client.
-pub(super) fn install<C: ClientContext>(client: &Client<C>, source: &Source) -> Result<(), String> {
+pub(crate) fn install<C: ClientContext>(client: &Client<C>, source: &Source) -> Result<(), String> {
     let OAuthToken { token, lifetime_ms, .. } = get(source)?;
     let token = CString::new(token).map_err(|error| error.to_string())?;
     let mut reason = [0; 256];
@@ -96,7 +97,7 @@ pub(super) fn install<C: ClientContext>(client: &Client<C>, source: &Source) -> 
 }
 
 /// Why there is no token. Neither asks the source nor waits for it.
-pub(super) fn failure(source: &Source) -> Option<String> {
+pub(crate) fn failure(source: &Source) -> Option<String> {
     let cache = lock(&CACHES).get(source)?.clone();
     match cache.try_lock() {
         Ok(cache) => cache.current.as_ref()?.token.clone().err(),
@@ -175,7 +176,7 @@ fn parse(output: &str) -> Result<(String, Duration), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::tests::lock_children;
+    use crate::contract_tests::lock_children;
 
     #[test]
     fn a_token_is_shared_and_renewed_before_it_expires() {
@@ -210,8 +211,8 @@ mod tests {
 
     #[test]
     fn an_outage_without_a_token_blames_the_command() {
-        use crate::log::kafka::client::LastError;
-        use crate::log::kafka::cluster::Cluster;
+        use crate::sockets::client::LastError;
+        use crate::view::cluster::Cluster;
         let _children = lock_children();
         for (command, start) in [
             ("exit 7", "cannot log in to Kafka at b:1: token_command failed"),

@@ -1,8 +1,9 @@
 //! The least-privilege ACLs of servers and clients, and the commands that grant them.
 
-use super::script::{quote, tool};
-use super::settings::KafkaSettings;
-use crate::log::{LogError, Topic};
+use super::KafkaSettings;
+use super::script::tool;
+use kfs_base::escape::quoted;
+use proto::log::{LogError, Topic};
 use std::fmt;
 
 /// The programs that use a Kafka principal.
@@ -16,7 +17,7 @@ pub enum Role {
 
 /// Named as `kafka-acls.sh` names them. Read and Write imply Describe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Read,
     Write,
     Delete,
@@ -24,7 +25,7 @@ pub(super) enum Operation {
     DescribeConfigs,
 }
 
-pub(super) enum Resource {
+pub(crate) enum Resource {
     Topic(String),
     Group(String),
 }
@@ -36,14 +37,14 @@ pub fn commands(settings: &KafkaSettings, role: Role, principal: &str) -> Vec<St
     all.map(|(resource, operations)| grant(settings, principal, operations, &resource)).collect()
 }
 
-pub(super) fn grant(settings: &KafkaSettings, principal: &str, operations: &[Operation], on: &Resource) -> String {
+pub(crate) fn grant(settings: &KafkaSettings, principal: &str, operations: &[Operation], on: &Resource) -> String {
     let operations: Vec<String> = operations.iter().map(|operation| format!("--operation {operation:?}")).collect();
     let tool = tool("kafka-acls.sh", settings);
-    format!("{tool} --add --allow-principal {} {} --{on}", quote(principal), operations.join(" "))
+    format!("{tool} --add --allow-principal {} {} --{on}", quoted(principal), operations.join(" "))
 }
 
 /// The error for an operation that Kafka's authorizer denied.
-pub(super) fn denied(operation: Operation, topics: &str) -> LogError {
+pub(crate) fn denied(operation: Operation, topics: &str) -> LogError {
     LogError::Refused {
         tried: format!("allow {operation:?} on topic {topics}"),
         reason: "topic authorization failed; ask for the ACLs that `kfs-server topics --print` lists".to_owned(),
@@ -51,7 +52,7 @@ pub(super) fn denied(operation: Operation, topics: &str) -> LogError {
 }
 
 impl Role {
-    pub(super) fn needs(self, topic: Topic) -> &'static [Operation] {
+    pub(crate) fn needs(self, topic: Topic) -> &'static [Operation] {
         use Operation::{Delete, DescribeConfigs, Read, Write};
         match (self, topic) {
             // Delete is for trimming.
@@ -71,8 +72,8 @@ impl Role {
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Resource::Topic(name) => write!(f, "topic {}", quote(name)),
-            Resource::Group(name) => write!(f, "group {}", quote(name)),
+            Resource::Topic(name) => write!(f, "topic {}", quoted(name)),
+            Resource::Group(name) => write!(f, "group {}", quoted(name)),
         }
     }
 }
@@ -84,7 +85,7 @@ mod tests {
     #[test]
     fn principals_and_brokers_are_quoted_for_the_shell() {
         let commands = commands(&KafkaSettings::new("[::1]:9092", "t"), Role::Client, "User:CN=O'Neil $HOME");
-        let start = r"kafka-acls.sh --bootstrap-server '[::1]:9092' --add --allow-principal 'User:CN=O'\''Neil $HOME'";
+        let start = r#"kafka-acls.sh --bootstrap-server '[::1]:9092' --add --allow-principal "User:CN=O'Neil "'$HOME'"#;
         assert_eq!(commands[0], format!("{start} --operation Write --topic t.requests"));
         assert_eq!(commands[6], format!("{start} --operation Describe --group t-unused"));
     }

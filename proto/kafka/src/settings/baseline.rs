@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-pub(super) type Properties = BTreeMap<String, String>;
+pub(crate) type Properties = BTreeMap<String, String>;
 type ConfigReader = fn(&[PathBuf]) -> Result<(Option<String>, Properties), String>;
 
-/// Reads the brokers and Kafka properties from configuration files. The `config` module above this one sets it.
+/// Reads the brokers and Kafka properties from configuration files. The crate `kfs_config`, above this one, sets it.
 pub static CONFIG_READER: OnceLock<ConfigReader> = OnceLock::new();
 
 /// The configuration files as they were when the settings were made, which can be long before a mount's restart.
 ///
 /// Only differences from it apply, because a program may override the files.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Baseline {
+pub(crate) struct Baseline {
     pub files: Vec<PathBuf>,
     pub brokers: Option<String>,
     pub properties: Properties,

@@ -1,28 +1,29 @@
 //! The topic settings that kfs asks for, and the operator's choices among them: the table `[topics]`.
 
-use super::settings::KafkaSettings;
-use crate::log::{MAX_RECORD_BYTES, Topic};
+use super::KafkaSettings;
+use proto::log::{MAX_RECORD_BYTES, Topic};
 use std::time::Duration;
 
-pub(super) const MINUTE_MS: i64 = 60_000;
-pub(super) const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
+pub(crate) const MINUTE_MS: i64 = 60_000;
+pub(crate) const DAY_MS: i64 = 24 * 60 * MINUTE_MS;
 
 /// The largest batch that kfs sends, with Kafka's framing.
-pub(super) const MIN_MESSAGE_BYTES: i64 = MAX_RECORD_BYTES as i64 + 1024;
+pub(crate) const MIN_MESSAGE_BYTES: i64 = MAX_RECORD_BYTES as i64 + 1024;
 
 /// The settings that can lose data, which an operator may accept.
 const ACCEPTABLE: [&str; 5] =
     ["retention.bytes", "retention.ms", "unclean.leader.election.enable", "min.insync.replicas", "replication.factor"];
 
 /// The settings that a managed Kafka may forbid. kfs can create topics without them, and then checks Kafka's values.
-pub(super) const OPTIONAL: [&str; 5] =
+pub(crate) const OPTIONAL: [&str; 5] =
     ["compression.type", "min.insync.replicas", "unclean.leader.election.enable", "segment.ms", "segment.bytes"];
 
 /// Names and values of topic settings.
-pub(super) type TopicConfig = Vec<(&'static str, String)>;
+pub(crate) type TopicConfig = Vec<(&'static str, String)>;
 
 /// A key of `[topics]`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum TopicOption {
     /// Replicas of each partition.
     Replication,
@@ -95,27 +96,27 @@ pub fn check_interval(settings: &KafkaSettings) -> Duration {
     Duration::from_millis(TopicOption::CheckInterval.number(settings).unwrap_or(MINUTE_MS as u64))
 }
 
-pub(super) fn replication(settings: &KafkaSettings) -> Option<u32> {
+pub(crate) fn replication(settings: &KafkaSettings) -> Option<u32> {
     TopicOption::Replication.number(settings)
 }
 
-pub(super) fn accepts(settings: &KafkaSettings, setting: &str) -> bool {
+pub(crate) fn accepts(settings: &KafkaSettings, setting: &str) -> bool {
     TopicOption::AcceptUnsafe.lists(settings, setting)
 }
 
-pub(super) fn omits(settings: &KafkaSettings, setting: &str) -> bool {
+pub(crate) fn omits(settings: &KafkaSettings, setting: &str) -> bool {
     // Confluent Cloud accepts a compression type, but ignores it.
     TopicOption::Omit.lists(settings, setting)
         || (setting == "compression.type" && settings.brokers.contains(".confluent.cloud:"))
 }
 
 /// The settings with which a topic is created.
-pub(super) fn requested(settings: &KafkaSettings, topic: Topic, replicas: u32) -> TopicConfig {
+pub(crate) fn requested(settings: &KafkaSettings, topic: Topic, replicas: u32) -> TopicConfig {
     wanted(settings, topic, replicas).into_iter().filter(|(key, _)| !omits(settings, key)).collect()
 }
 
 /// The settings that a topic should have.
-pub(super) fn wanted(settings: &KafkaSettings, topic: Topic, replicas: u32) -> TopicConfig {
+pub(crate) fn wanted(settings: &KafkaSettings, topic: Topic, replicas: u32) -> TopicConfig {
     // With two replicas, a minimum of two stops writes while either broker is down. The operator may prefer the risk.
     let needs_two = replicas > 2 || (replicas == 2 && !accepts(settings, "min.insync.replicas"));
     let retention_ms = match topic.is_durable() {

@@ -2,24 +2,24 @@
 //!
 //! Keys that start with `kfs.` carry kfs's own settings and never reach librdkafka.
 
+use super::KafkaSettings;
 use super::baseline::Baseline;
-use super::settings::KafkaSettings;
-use crate::log::connection::growth::MAX_CONNECTIONS;
-use crate::mutex::lock;
+use crate::connection::growth::MAX_CONNECTIONS;
+use kfs_base::mutex::lock;
 use rdkafka::ClientConfig;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 /// The shell command that prints an OAUTHBEARER token.
-pub(crate) const TOKEN_COMMAND: &str = "kfs.token.command";
+pub const TOKEN_COMMAND: &str = "kfs.token.command";
 const CLIENT_NAME: &str = "kfs.client.name";
 /// The [`Baseline`] as JSON. The word "secret" keeps it out of logs.
 const BASELINE: &str = "kfs.secret.baseline";
-pub(super) const BROKER_CACHE: &str = "kfs.broker.cache";
-pub(crate) const CONNECTION_LIMIT: &str = "kfs.max.connections";
-pub(crate) const METADATA_ONLY: &str = "kfs.metadata.only";
-pub(crate) const UPLOAD_BYTES: &str = "kfs.upload.bytes";
+pub(crate) const BROKER_CACHE: &str = "kfs.broker.cache";
+pub const CONNECTION_LIMIT: &str = "kfs.max.connections";
+pub const METADATA_ONLY: &str = "kfs.metadata.only";
+pub const UPLOAD_BYTES: &str = "kfs.upload.bytes";
 
 /// Two names of one property. rdkafka applies properties in hash order, so only one of them may be set.
 const ALIASES: [[&str; 2]; 7] = [
@@ -46,7 +46,7 @@ impl KafkaSettings {
     }
 
     /// Follows the credentials in these files, if the connection has any.
-    pub(crate) fn with_config_files(mut self, files: &[PathBuf]) -> Self {
+    pub fn with_config_files(mut self, files: &[PathBuf]) -> Self {
         if self.properties.contains_key("security.protocol")
             && let Some(baseline) = Baseline::read(files).ok().and_then(|read| serde_json::to_string(&read).ok())
         {
@@ -55,56 +55,56 @@ impl KafkaSettings {
         self
     }
 
-    pub(super) fn baseline(&self) -> Baseline {
+    pub(crate) fn baseline(&self) -> Baseline {
         self.property(BASELINE).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    pub(super) fn is_metadata_only(&self) -> bool {
+    pub(crate) fn is_metadata_only(&self) -> bool {
         self.properties.contains_key(METADATA_ONLY)
     }
 
     /// How much a command will upload right after its login.
-    pub(super) fn upload_bytes(&self) -> u64 {
+    pub(crate) fn upload_bytes(&self) -> u64 {
         self.property(UPLOAD_BYTES).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    pub(super) fn is_secured(&self) -> bool {
+    pub(crate) fn is_secured(&self) -> bool {
         self.property("security.protocol").is_some_and(|protocol| !protocol.eq_ignore_ascii_case("plaintext"))
     }
 
-    pub(super) fn max_connections(&self) -> usize {
+    pub(crate) fn max_connections(&self) -> usize {
         self.property(CONNECTION_LIMIT).and_then(|text| parse_connection_limit(text).ok()).unwrap_or(MAX_CONNECTIONS)
     }
 
     /// Whether both reach the same topics in the same way, whatever their client names and timeouts.
-    pub(super) fn has_same_access(&self, other: &KafkaSettings) -> bool {
+    pub(crate) fn has_same_access(&self, other: &KafkaSettings) -> bool {
         let [own, others] =
             [self, other].map(|settings| settings.properties.iter().filter(|(key, _)| *key != CLIENT_NAME));
         self.brokers == other.brokers && self.prefix == other.prefix && own.eq(others)
     }
 
     /// Bulk traffic has its own id, so that a quota on it does not delay control traffic.
-    pub(super) fn client_id(&self, bulk: bool) -> String {
+    pub(crate) fn client_id(&self, bulk: bool) -> String {
         format!("{}-{}", self.property(CLIENT_NAME).unwrap_or("kfs"), if bulk { "bulk" } else { "control" })
     }
 
     /// Earlier releases look up this group, so the ACLs still cover it.
-    pub(super) fn group(&self) -> String {
+    pub(crate) fn group(&self) -> String {
         format!("{}-unused", self.prefix)
     }
 
-    pub(super) fn property(&self, key: &str) -> Option<&str> {
+    pub(crate) fn property(&self, key: &str) -> Option<&str> {
         self.properties.get(key).map(String::as_str)
     }
 }
 
-pub(crate) fn parse_connection_limit(text: &str) -> Result<usize, String> {
+pub fn parse_connection_limit(text: &str) -> Result<usize, String> {
     let limit = text.parse().ok().filter(|limit| (1..=MAX_CONNECTIONS).contains(limit));
     limit.ok_or_else(|| format!("expected a number from 1 to {MAX_CONNECTIONS}"))
 }
 
 /// Sets a property and removes it under its other names. Returns the value that it had.
-pub(super) fn replace(config: &mut ClientConfig, key: &str, value: &str) -> Option<String> {
+pub(crate) fn replace(config: &mut ClientConfig, key: &str, value: &str) -> Option<String> {
     // librdkafka also accepts topic properties with a prefix.
     let bare = key.strip_prefix("topic.").unwrap_or(key);
     let aliases = ALIASES.iter().filter(|names| names.contains(&bare)).flatten();
@@ -118,7 +118,7 @@ pub(super) fn replace(config: &mut ClientConfig, key: &str, value: &str) -> Opti
 }
 
 /// Sets a property that kfs's guarantees depend on. Warns once if that overrides the user.
-pub(super) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
+pub(crate) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     if replace(config, key, value).is_some_and(|previous| previous != value) && lock(&WARNED).insert(key.to_owned()) {
         tracing::warn!("kfs sets the Kafka property {key} itself and ignores your value; remove it from [kafka]");
@@ -126,7 +126,7 @@ pub(super) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
 }
 
 /// Whether the value names a file or directory.
-pub(crate) fn is_path(property: &str, value: &str) -> bool {
+pub fn is_path(property: &str, value: &str) -> bool {
     match property {
         _ if value.is_empty() => false,
         "ssl.ca.location" | "https.ca.location" => value != "probe",
@@ -140,8 +140,8 @@ pub(crate) fn is_path(property: &str, value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::client;
     use super::*;
+    use crate::sockets::client;
 
     #[test]
     fn no_alias_overrides_a_fixed_property() {

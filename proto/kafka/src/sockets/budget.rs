@@ -1,7 +1,7 @@
 //! Divides a process's lanes among its pools. Busy pools share equally, and an idle one yields its lanes to them.
 
-use super::sockets::Sockets;
-use crate::mutex::lock;
+use super::Sockets;
+use kfs_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};

@@ -1,12 +1,14 @@
 //! The properties, logging and error tracking that all librdkafka clients share.
 
+use super::Sockets;
 use super::budget::Permit;
 use super::incidents::Throttling;
-use super::settings::KafkaSettings;
-use super::sockets::Sockets;
-use super::{msk, properties, tls, token};
-use crate::log::LogError;
-use crate::mutex::lock;
+use crate::logins::{msk, tls, token};
+use crate::settings::KafkaSettings;
+use crate::settings::properties;
+use kfs_base::mutex::lock;
+use proto::log::LogError;
+use proto::log::is_interruption;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -36,17 +38,17 @@ const COMMON: &[(&str, &str)] = &[
 ];
 
 /// The request timeout, which bounds the wait for an unresponsive broker.
-pub(super) const SOCKET_TIMEOUT_MS: &str = "10000";
+pub(crate) const SOCKET_TIMEOUT_MS: &str = "10000";
 
 /// The request timeout for content. Two chunks take 8 s at 1 Mbit/s, and a request that times out is sent again in
 /// full.
-pub(super) const BULK_TIMEOUT_MS: &str = "20000";
+pub(crate) const BULK_TIMEOUT_MS: &str = "20000";
 
 /// The start of the embedded broker's cluster id.
-pub(super) const EMBEDDED_ID_PREFIX: &str = "mockCluster";
+pub(crate) const EMBEDDED_ID_PREFIX: &str = "mockCluster";
 
 /// A client's properties in rising precedence: kfs's defaults, the user's, and `fixed`, which guarantees depend on.
-pub(super) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
+pub(crate) fn config(settings: &KafkaSettings, defaults: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
     let mut config = ClientConfig::new();
     // rdkafka would take the level from the `log` crate, which kfs does not configure.
     let debugging = settings.properties.contains_key("debug");
@@ -80,7 +82,7 @@ fn set_defaults(config: &mut ClientConfig, settings: &KafkaSettings) {
 }
 
 /// Creates a client. The error names an invalid property.
-pub(super) fn open<C, T: FromClientConfigAndContext<C>>(config: &ClientConfig, context: C) -> Result<T, LogError>
+pub(crate) fn open<C, T: FromClientConfigAndContext<C>>(config: &ClientConfig, context: C) -> Result<T, LogError>
 where
     C: ClientContext,
 {
@@ -99,7 +101,7 @@ where
 }
 
 /// Validates a property with librdkafka. The error omits the value, which may be secret.
-pub(crate) fn check_property(property: &str, value: &str) -> Result<(), String> {
+pub fn check_property(property: &str, value: &str) -> Result<(), String> {
     let mut config = ClientConfig::new();
     config.set(property, value);
     match config.create_native_config() {
@@ -110,7 +112,7 @@ pub(crate) fn check_property(property: &str, value: &str) -> Result<(), String> 
 }
 
 /// Adds the fix to librdkafka's complaint about a login mechanism or cipher that this build lacks.
-pub(super) fn with_feature_hint(reason: String) -> String {
+pub(crate) fn with_feature_hint(reason: String) -> String {
     let features = [("No provider for SASL mechanism GSSAPI", "kerberos"), ("OIDC depends on libcurl", "oidc")];
     match features.into_iter().find(|(complaint, _)| reason.contains(complaint)) {
         Some((_, feature)) => {
@@ -122,30 +124,30 @@ pub(super) fn with_feature_hint(reason: String) -> String {
 }
 
 /// An admin client does not ask for tokens, so it is given one before each use.
-pub(super) fn renew_token(admin: &AdminClient<Callbacks>, settings: &KafkaSettings) -> Result<(), LogError> {
+pub(crate) fn renew_token(admin: &AdminClient<Callbacks>, settings: &KafkaSettings) -> Result<(), LogError> {
     let Some(source) = token::Source::of(settings) else { return Ok(()) };
     token::install(admin.inner(), &source)
         .map_err(|reason| LogError::Unreachable { brokers: settings.brokers.clone(), reason })
 }
 
 /// Serves errors and token requests while nothing is fetched. A log line polls as nothing, so one empty poll is not enough.
-pub(super) fn serve_events(consumer: &BaseConsumer<Callbacks>) {
+pub(crate) fn serve_events(consumer: &BaseConsumer<Callbacks>) {
     for _ in 0..64 {
         while consumer.poll(Duration::ZERO).is_some() {}
     }
 }
 
-pub(super) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duration) -> bool {
+pub(crate) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duration) -> bool {
     client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with(EMBEDDED_ID_PREFIX))
 }
 
 /// The broker's time. A producer's own timestamp is not trusted.
-pub(super) fn append_time_ms(timestamp: Timestamp) -> Option<i64> {
+pub(crate) fn append_time_ms(timestamp: Timestamp) -> Option<i64> {
     if let Timestamp::LogAppendTime(ms) = timestamp { Some(ms) } else { None }
 }
 
 /// Converts a permanent Kafka error.
-pub(super) fn refusal(tried: String, error: &KafkaError) -> LogError {
+pub(crate) fn refusal(tried: String, error: &KafkaError) -> LogError {
     let reason = match error.rdkafka_error_code() {
         Some(code) => code.to_string(),
         None => error.to_string(),
@@ -154,7 +156,7 @@ pub(super) fn refusal(tried: String, error: &KafkaError) -> LogError {
 }
 
 /// Whether trying again may help.
-pub(super) fn is_transient(code: RDKafkaErrorCode) -> bool {
+pub(crate) fn is_transient(code: RDKafkaErrorCode) -> bool {
     use RDKafkaErrorCode::*;
     matches!(
         code,
@@ -185,16 +187,9 @@ pub(super) fn is_transient(code: RDKafkaErrorCode) -> bool {
     )
 }
 
-pub(super) fn is_no_topic(error: &KafkaError) -> bool {
+pub(crate) fn is_no_topic(error: &KafkaError) -> bool {
     use RDKafkaErrorCode::*;
     matches!(error.rdkafka_error_code(), Some(UnknownTopicOrPartition | UnknownTopic | UnknownPartition))
-}
-
-/// librdkafka also reports a failed login when the broker hangs or stops during the exchange.
-pub(in crate::log) fn is_interruption(reason: &str) -> bool {
-    ["Local: Timed out", "Local: Broker transport failure", "Local: Broker handle destroyed"]
-        .iter()
-        .any(|sign| reason.contains(sign))
 }
 
 /// Whether a login has failed for a reason that passes: MSK's limit on new connections, or an OIDC token endpoint that
@@ -216,14 +211,14 @@ fn is_login_outage(reason: &str) -> bool {
 
 /// The latest error that a client has reported.
 #[derive(Clone, Default)]
-pub(super) struct LastError {
+pub(crate) struct LastError {
     error: Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>,
     /// Whether the monitor has yet to see the error.
     is_new: Arc<AtomicBool>,
 }
 
 impl LastError {
-    pub(super) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
+    pub(crate) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
         let mut last = lock(&self.error);
         // "1/1 brokers are down" says less than why each of them is.
         if code == RDKafkaErrorCode::AllBrokersDown && last.is_some() {
@@ -234,20 +229,20 @@ impl LastError {
     }
 
     /// [`Self::refused`], once for each error.
-    pub(super) fn take_new_refusal(&self) -> Option<String> {
+    pub(crate) fn take_new_refusal(&self) -> Option<String> {
         self.is_new.swap(false, Ordering::Relaxed).then(|| self.refused()).flatten()
     }
 
-    pub(super) fn code(&self) -> Option<RDKafkaErrorCode> {
+    pub(crate) fn code(&self) -> Option<RDKafkaErrorCode> {
         lock(&self.error).as_ref().map(|(code, _)| *code)
     }
 
-    pub(super) fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         lock(&self.error).as_ref().map(|(_, reason)| reason.clone())
     }
 
     /// The message of a TLS or SASL failure, which a retry will not fix.
-    pub(super) fn refused(&self) -> Option<String> {
+    pub(crate) fn refused(&self) -> Option<String> {
         match &*lock(&self.error) {
             Some((RDKafkaErrorCode::Authentication | RDKafkaErrorCode::SSL, reason))
                 if !is_interruption(reason) && !is_login_outage(reason) =>
@@ -258,42 +253,42 @@ impl LastError {
         }
     }
 
-    pub(super) fn clear(&self) {
+    pub(crate) fn clear(&self) {
         *lock(&self.error) = None;
     }
 }
 
 /// A client's callbacks. They send librdkafka's log to `tracing` at debug level, and keep the latest error.
 #[derive(Clone, Default)]
-pub(super) struct Callbacks {
-    pub(super) last_error: LastError,
-    pub(super) sockets: Arc<Sockets>,
-    pub(super) throttling: Arc<Throttling>,
-    /// Whether the client is a [lane](super::pool).
+pub(crate) struct Callbacks {
+    pub(crate) last_error: LastError,
+    pub(crate) sockets: Arc<Sockets>,
+    pub(crate) throttling: Arc<Throttling>,
+    /// Whether the client is a [lane](crate::io::pool).
     is_lane: bool,
     /// The view's generation when the client was opened.
-    pub(super) generation: Arc<AtomicU64>,
+    pub(crate) generation: Arc<AtomicU64>,
     /// The topics whose leaders the client needs.
     topics: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl Callbacks {
-    pub(super) fn for_lane(permit: Permit) -> Callbacks {
+    pub(crate) fn for_lane(permit: Permit) -> Callbacks {
         Callbacks { sockets: permit.0, is_lane: true, ..Callbacks::default() }
     }
 
-    pub(super) fn is_lane(&self) -> bool {
+    pub(crate) fn is_lane(&self) -> bool {
         self.is_lane
     }
 
-    pub(super) fn add_topic(&self, name: &str) {
+    pub(crate) fn add_topic(&self, name: &str) {
         let mut topics = lock(&self.topics);
         if !topics.contains(name) {
             topics.insert(name.to_owned());
         }
     }
 
-    pub(super) fn topics(&self) -> BTreeSet<String> {
+    pub(crate) fn topics(&self) -> BTreeSet<String> {
         lock(&self.topics).clone()
     }
 }

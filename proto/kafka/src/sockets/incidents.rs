@@ -3,8 +3,8 @@
 //! Neither need reach a caller: some appends are never awaited, and throttling is only a delay. The record is
 //! process-wide because a program has one Kafka principal but many short-lived clients.
 
-use crate::log::LogError;
-use crate::mutex::lock;
+use kfs_base::mutex::lock;
+use proto::log::LogError;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ pub fn is_reading_throttled() -> bool {
 }
 
 /// Records the error and returns it.
-pub(super) fn refused(error: LogError) -> LogError {
+pub(crate) fn refused(error: LogError) -> LogError {
     if REFUSAL.set(error.clone()) {
         tracing::warn!("{error}");
     }
@@ -50,17 +50,17 @@ pub(super) fn refused(error: LogError) -> LogError {
 }
 
 /// A refusal of the previous credentials no longer matters.
-pub(super) fn clear_refusal() {
+pub(crate) fn clear_refusal() {
     *lock(&REFUSAL.0) = None;
 }
 
-pub(super) fn is_fault_log_due() -> bool {
+pub(crate) fn is_fault_log_due() -> bool {
     FAULT.set(())
 }
 
 /// The latest delay that a quota imposed on one client.
 #[derive(Default)]
-pub(super) struct Throttling(Mutex<Option<(Duration, Instant)>>);
+pub(crate) struct Throttling(Mutex<Option<(Duration, Instant)>>);
 
 impl Throttling {
     pub fn note(&self, client_id: &str, is_consumer: bool, delay_ms: u32) {

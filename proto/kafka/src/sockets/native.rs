@@ -1,10 +1,11 @@
 //! Creates librdkafka clients whose sockets kfs controls, and steers them whatever their kind.
 
 use super::client::{self, Callbacks};
-use super::settings::KafkaSettings;
-use super::{sockets, warm_up};
-use crate::log::LogError;
-use crate::log::connection::SETUP_TIMEOUT;
+use super::warm_up;
+use crate::connection::SETUP_TIMEOUT;
+use crate::settings::KafkaSettings;
+use crate::sockets;
+use proto::log::LogError;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::config::FromClientConfigAndContext;
@@ -20,7 +21,7 @@ use std::time::Duration;
 const REVIEWED_VERSION: c_int = 0x02_0c_01_ff;
 
 /// A producer, consumer or admin client of the `rdkafka` crate.
-pub(super) trait ClientKind: Send + Sync + 'static {
+pub(crate) trait ClientKind: Send + Sync + 'static {
     type Context: ClientContext + AsRef<Callbacks>;
     /// A healthy broker replies within this time.
     const REPLY_TIME: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ impl ClientKind for AdminClient<Callbacks> {
 }
 
 /// The operations on a client of any kind. None of them blocks.
-pub(super) trait Native: Send + Sync + 'static {
+pub(crate) trait Native: Send + Sync + 'static {
     fn callbacks(&self) -> &Callbacks;
 
     fn reply_time(&self) -> Duration;
@@ -92,7 +93,7 @@ impl<T: ClientKind> Native for T {
 }
 
 /// The id in the client's latest metadata. The crate's `fetch_cluster_id` leaks its string.
-pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>) -> Option<String> {
+pub(crate) fn cluster_id<C: ClientContext>(client: &Client<C>) -> Option<String> {
     // SAFETY: the client lives. librdkafka returns null or a C string that the caller owns.
     unsafe {
         let id = std::ptr::NonNull::new(bindings::rd_kafka_clusterid(client.native_ptr(), 0))?.as_ptr();
@@ -103,7 +104,7 @@ pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>) -> Option<String>
 }
 
 /// [`client::config`] for a long-lived client. A connection in the broker's queue is subject to both timeouts.
-pub(super) fn supervised_config(
+pub(crate) fn supervised_config(
     settings: &KafkaSettings,
     defaults: &[(&str, &str)],
     fixed: &[(&str, &str)],
@@ -118,7 +119,7 @@ pub(super) fn supervised_config(
     config
 }
 
-pub(super) fn can_track_sockets(config: &ClientConfig) -> bool {
+pub(crate) fn can_track_sockets(config: &ClientConfig) -> bool {
     static WARNING: Once = Once::new();
     // SAFETY: the function returns a constant.
     if unsafe { bindings::rd_kafka_version() } != REVIEWED_VERSION {
@@ -134,7 +135,7 @@ pub(super) fn can_track_sockets(config: &ClientConfig) -> bool {
 ///
 /// The `rdkafka` crate cannot set socket callbacks before it creates a client. So the client starts without brokers,
 /// and gets them after the callbacks.
-pub(super) fn open<C, T>(
+pub(crate) fn open<C, T>(
     config: &ClientConfig,
     context: C,
     topic: Option<&str>,

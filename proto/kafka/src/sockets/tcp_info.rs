@@ -1,7 +1,7 @@
 //! The kernel's counters of one TCP connection.
 
 use super::Direction;
-use crate::log::connection::growth::{Flow, MIN_ROUND_TRIP};
+use crate::connection::growth::{Flow, MIN_ROUND_TRIP};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 

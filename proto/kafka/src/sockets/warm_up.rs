@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 const CLUSTER_ID_POLL: Duration = Duration::from_millis(20);
 
 /// Adds the topic to a new client's first metadata request. Does not block.
-pub(super) fn expect_topic<C: ClientContext>(client: &Client<C>, topic: &str) {
+pub(crate) fn expect_topic<C: ClientContext>(client: &Client<C>, topic: &str) {
     let _ = client.fetch_watermarks(topic, 0, Duration::ZERO);
 }
 
 /// Waits for the client's first metadata. A query would wait longer, because librdkafka repeats it on a new connection.
-pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>, within: Duration) -> Result<Option<String>, KafkaError> {
+pub(crate) fn cluster_id<C: ClientContext>(client: &Client<C>, within: Duration) -> Result<Option<String>, KafkaError> {
     let started = Instant::now();
     while started.elapsed() < within {
         let asked = Instant::now();
@@ -29,6 +29,6 @@ pub(super) fn cluster_id<C: ClientContext>(client: &Client<C>, within: Duration)
     Err(KafkaError::MetadataFetch(RDKafkaErrorCode::OperationTimedOut))
 }
 
-pub(super) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {
+pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<JoinHandle<T>> {
     std::thread::Builder::new().name("kfs-warm-up".to_owned()).spawn(work).ok()
 }

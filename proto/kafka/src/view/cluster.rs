@@ -1,11 +1,14 @@
 //! What the clients of one log share, and the errors that explain their failures.
 
-use super::client::{self, Callbacks, LastError};
+use super::View;
+use super::diagnosis;
 use super::link::Link;
-use super::settings::KafkaSettings;
-use super::view::View;
-use super::{diagnosis, incidents, token};
-use crate::log::{LogError, Topic};
+use crate::logins::token;
+use crate::settings::KafkaSettings;
+use crate::sockets::client;
+use crate::sockets::client::{Callbacks, LastError};
+use crate::sockets::incidents;
+use proto::log::{LogError, Topic};
 use rdkafka::admin::AdminClient;
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeMap;
@@ -14,23 +17,23 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 /// The limits of the timeout for one attempt at a query.
-pub(super) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
-pub(super) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+pub(crate) const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+pub(crate) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The state that a log's producers and consumers share.
-pub(super) struct Cluster {
-    pub(super) settings: KafkaSettings,
-    pub(super) names: BTreeMap<Topic, String>,
+pub(crate) struct Cluster {
+    pub(crate) settings: KafkaSettings,
+    pub(crate) names: BTreeMap<Topic, String>,
     /// Whether the cluster id is that of the embedded broker.
-    pub(super) embedded: bool,
+    pub(crate) embedded: bool,
     /// The attempt timeout that sufficed for the last query.
-    pub(super) attempt_timeout_ms: AtomicU64,
-    pub(super) link: Link,
-    pub(super) view: Arc<View>,
+    pub(crate) attempt_timeout_ms: AtomicU64,
+    pub(crate) link: Link,
+    pub(crate) view: Arc<View>,
 }
 
 impl Cluster {
-    pub(super) fn new(settings: KafkaSettings) -> Self {
+    pub(crate) fn new(settings: KafkaSettings) -> Self {
         let names = Topic::ALL.iter().map(|&topic| (topic, settings.topic_name(topic))).collect();
         let attempt_timeout_ms = AtomicU64::new(MIN_ATTEMPT_TIMEOUT.as_millis() as u64);
         Cluster {
@@ -43,11 +46,11 @@ impl Cluster {
         }
     }
 
-    pub(super) fn name(&self, topic: Topic) -> &str {
+    pub(crate) fn name(&self, topic: Topic) -> &str {
         &self.names[&topic]
     }
 
-    pub(super) fn admin(&self) -> Result<Arc<AdminClient<Callbacks>>, LogError> {
+    pub(crate) fn admin(&self) -> Result<Arc<AdminClient<Callbacks>>, LogError> {
         // Nobody polls an admin client's events, so statistics would pile up.
         let mut config = client::config(&self.settings, &[], &[]);
         config.remove("statistics.interval.ms");
@@ -57,21 +60,21 @@ impl Cluster {
     }
 
     /// The fault that blocks any of these partitions, if one is known.
-    pub(super) fn fault(&self, partitions: &[(Topic, u32)]) -> Option<LogError> {
+    pub(crate) fn fault(&self, partitions: &[(Topic, u32)]) -> Option<LogError> {
         let mut faults = self.view.faults();
         faults.retain(|fault| partitions.contains(&(fault.topic, fault.partition)));
         diagnosis::outage(&self.settings.brokers, &faults)
     }
 
     /// The error for an operation on these partitions that has timed out.
-    pub(super) fn unavailable(&self, partitions: &[(Topic, u32)], last_error: &LastError) -> LogError {
+    pub(crate) fn unavailable(&self, partitions: &[(Topic, u32)], last_error: &LastError) -> LogError {
         self.fault(partitions)
             .filter(|_| last_error.refused().is_none())
             .unwrap_or_else(|| self.unreachable(last_error))
     }
 
     /// [`Self::unavailable`] for an append, which also waits for the leader's followers.
-    pub(super) fn unacknowledged(&self, topic: Topic, partition: u32, last_error: &LastError) -> LogError {
+    pub(crate) fn unacknowledged(&self, topic: Topic, partition: u32, last_error: &LastError) -> LogError {
         let is_unexplained =
             topic.is_durable() && last_error.refused().is_none() && self.fault(&[(topic, partition)]).is_none();
         match self.view.stalled_write(topic, partition).filter(|_| is_unexplained) {
@@ -81,13 +84,13 @@ impl Cluster {
     }
 
     /// The index of the topic's producer.
-    pub(super) fn producer_index(&self, topic: Topic) -> usize {
+    pub(crate) fn producer_index(&self, topic: Topic) -> usize {
         // Without downloads, the login would be the only use of its producer.
         let is_durable = topic.is_durable() || topic == Topic::Auth && self.settings.is_metadata_only();
         usize::from(is_durable) * 2 + usize::from(topic.is_bulk())
     }
 
-    pub(super) fn unreachable(&self, last_error: &LastError) -> LogError {
+    pub(crate) fn unreachable(&self, last_error: &LastError) -> LogError {
         // Without a token, librdkafka does not connect, and its last error is a timeout or a closed connection.
         if let Some(reason) = token::Source::of(&self.settings).as_ref().and_then(token::failure) {
             return incidents::refused(LogError::Unreachable { brokers: self.settings.brokers.clone(), reason });
@@ -106,7 +109,7 @@ impl Cluster {
         LogError::Unreachable { brokers: self.settings.brokers.clone(), reason }
     }
 
-    pub(super) fn no_topic(&self, topic: Topic) -> LogError {
+    pub(crate) fn no_topic(&self, topic: Topic) -> LogError {
         LogError::NoTopic { topic: self.name(topic).to_owned(), partitions: self.settings.layout().partitions(topic) }
     }
 }

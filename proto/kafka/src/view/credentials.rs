@@ -4,8 +4,8 @@
 //! half-written file nor a password that is not valid yet can break a new connection.
 
 use super::{KafkaSettings, properties};
-use crate::log::connection::Backoff;
-use crate::log::kafka::baseline::{Baseline, Properties};
+use crate::connection::Backoff;
+use crate::settings::baseline::{Baseline, Properties};
 use rdkafka::ClientConfig;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::fs::File;
@@ -83,7 +83,7 @@ impl Rejected {
     /// The first attempt is due at once.
     fn new(digest: blake3::Hash, is_urgent: bool) -> Rejected {
         let (first, max) = if is_urgent { (FIRST_URGENT_RETRY, MAX_URGENT_RETRY) } else { (FIRST_RETRY, MAX_RETRY) };
-        let backoff = Backoff::new(first, max, u64::from_le_bytes(crate::random::random()));
+        let backoff = Backoff::new(first, max, u64::from_le_bytes(proto::random::random()));
         Rejected { digest, retry_at: Instant::now(), backoff, is_urgent }
     }
 }
@@ -178,7 +178,8 @@ mod tests {
         let files = [dir.path().join("config.toml")];
         std::fs::write(&files[0], CONFIG).unwrap();
         std::fs::write(dir.path().join("key"), "old key").unwrap();
-        crate::config::enable_reloading();
+        // `enable_reloading` would set this in the copy of this crate that has no tests.
+        let _ = crate::CONFIG_READER.set(kfs_config::reread_kafka);
         let properties = Baseline::read(&files).unwrap().properties;
         let settings = KafkaSettings { properties, ..KafkaSettings::new("b:1", "t") }.with_config_files(&files);
         let (rotation, credentials) = Rotation::start(&settings);

@@ -1,15 +1,14 @@
 //! The one diagnosis of Kafka's partitions that errors, the status, the doctors and the metrics share.
 
-use super::incidents;
-use crate::log::{LogError, Topic};
-use crate::print::escape_controls;
+use crate::sockets::incidents;
+use kfs_base::print::escape_controls;
+use proto::log::FAULT_SUBJECT;
+use proto::log::{LogError, Topic};
 use rdkafka::metadata::MetadataPartition;
 use std::fmt;
 
-/// Every description starts with this word, by which [`LogError`] tells a fault from a full outage.
-pub(in crate::log) const SUBJECT: &str = "partition";
 /// Ends the description of an outage in which a broker closes new connections without a reply.
-pub(super) const LIMIT_HINT: &str =
+pub(crate) const LIMIT_HINT: &str =
     "; the broker closes new connections, so this address may have reached its max.connections.per.ip";
 const MAX_LISTED_PARTITIONS: usize = 8;
 
@@ -24,7 +23,7 @@ pub struct Fault {
     topic_name: String,
     explanation: String,
     /// The topic may well have a lower minimum than kfs assumes.
-    pub(super) is_uncertain: bool,
+    pub(crate) is_uncertain: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +47,7 @@ pub fn summarize<'a>(faults: impl IntoIterator<Item = &'a Fault>) -> Vec<String>
         if group.len() > MAX_LISTED_PARTITIONS {
             numbers += &format!(" and {} more", group.len() - MAX_LISTED_PARTITIONS);
         }
-        format!("{SUBJECT}s {}/{numbers} have {}", first.topic_name, first.explanation)
+        format!("{FAULT_SUBJECT}s {}/{numbers} have {}", first.topic_name, first.explanation)
     };
     faults
         .chunk_by(|one, other| one.topic_name == other.topic_name && one.explanation == other.explanation)
@@ -62,7 +61,7 @@ pub fn outage(brokers: &str, faults: &[Fault]) -> Option<LogError> {
     Some(LogError::Unreachable { brokers: brokers.to_owned(), reason })
 }
 
-pub(super) fn log(faults: &[Fault]) {
+pub(crate) fn log(faults: &[Fault]) {
     let lines = summarize(faults.iter().filter(|fault| fault.is_blocking()));
     if !lines.is_empty() && incidents::is_fault_log_due() {
         lines.iter().for_each(|line| tracing::warn!("Kafka is degraded: {line}"));
@@ -80,7 +79,7 @@ impl Fault {
         self.cause != Cause::UnderReplicated
     }
 
-    pub(super) fn add_limit_hint(&mut self) {
+    pub(crate) fn add_limit_hint(&mut self) {
         if self.cause == Cause::UnresponsiveLeader {
             self.explanation += LIMIT_HINT;
         }
@@ -89,7 +88,7 @@ impl Fault {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{SUBJECT} {}/{} has {}", self.topic_name, self.partition, self.explanation)
+        write!(f, "{FAULT_SUBJECT} {}/{} has {}", self.topic_name, self.partition, self.explanation)
     }
 }
 
@@ -106,7 +105,7 @@ impl Cause {
 }
 
 /// A partition as Kafka's metadata describe it, with broker ids.
-pub(super) struct Partition {
+pub(crate) struct Partition {
     pub number: u32,
     /// Negative if there is none.
     pub leader: i32,
@@ -114,7 +113,7 @@ pub(super) struct Partition {
     pub in_sync: Vec<i32>,
 }
 
-pub(super) struct Broker {
+pub(crate) struct Broker {
     pub address: Option<String>,
     pub is_listed: bool,
     pub is_unresponsive: bool,

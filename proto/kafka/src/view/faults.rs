@@ -2,8 +2,8 @@
 
 pub use super::diagnosis::{Cause, Fault, outage, summarize};
 
-use super::settings::KafkaSettings;
-use super::view::View;
+use super::View;
+use crate::settings::KafkaSettings;
 
 /// The faults that this process has seen in the last 30 s, the most severe first. Does not block.
 ///

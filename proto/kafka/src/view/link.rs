@@ -1,18 +1,18 @@
 //! What a log's clients have observed about the network link.
 
-use super::sockets::Direction;
-use crate::log::LinkStatus;
-use crate::log::connection::FetchSize;
-use crate::mutex::lock;
+use crate::connection::FetchSize;
+use crate::sockets::Direction;
+use kfs_base::mutex::lock;
+use proto::log::LinkStatus;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The state of the network link, shared by the clients of one log.
 #[derive(Clone, Default)]
-pub(super) struct Link(Arc<Mutex<LinkState>>);
+pub(crate) struct Link(Arc<Mutex<LinkState>>);
 
 #[derive(Default)]
-pub(super) struct LinkState {
+pub(crate) struct LinkState {
     pub disrupted_at: Option<Instant>,
     pub slow_download_bytes: u64,
     upload_lanes: usize,

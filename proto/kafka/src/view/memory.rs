@@ -4,9 +4,9 @@
 //! The file is only a cache. Without it, a process measures the link and meets the limit once more.
 
 use super::{KafkaSettings, properties, saved};
-use crate::log::connection::growth::Finding;
-use crate::log::kafka::sockets::Direction;
-use crate::mutex::lock;
+use crate::connection::growth::Finding;
+use crate::sockets::Direction;
+use kfs_base::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;

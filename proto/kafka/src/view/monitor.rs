@@ -4,8 +4,8 @@
 //! requests at the new leaders.
 
 use super::{Callbacks, View, probe};
-use crate::log::kafka::native::Native;
-use crate::mutex::lock;
+use crate::sockets::native::Native;
+use kfs_base::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};

@@ -2,9 +2,10 @@
 
 use super::credentials::Credentials;
 use super::{Callbacks, View, client, native, saved};
-use crate::log::connection::{Backoff, SETUP_TIMEOUT};
-use crate::log::kafka::{diagnosis, warm_up};
-use crate::log::{LogError, Topic};
+use crate::connection::{Backoff, SETUP_TIMEOUT};
+use crate::sockets::warm_up;
+use crate::view::diagnosis;
+use proto::log::{LogError, Topic};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
@@ -27,7 +28,7 @@ const EVENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Updates the view from one broker after the other, for as long as the monitor needs it.
 pub(super) fn run(view: &View) {
-    let mut backoff = Backoff::new(BROKERS_INTERVAL, MAX_PAUSE, u64::from_le_bytes(crate::random::random()));
+    let mut backoff = Backoff::new(BROKERS_INTERVAL, MAX_PAUSE, u64::from_le_bytes(proto::random::random()));
     let (mut tried, mut timeout, mut has_reply) = (BTreeSet::new(), MIN_TIMEOUT, false);
     while view.monitor.needs_probe() {
         let (cluster_id, targets) = targets(view);

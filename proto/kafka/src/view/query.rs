@@ -1,9 +1,10 @@
 //! Repeats queries for offsets and metadata through leader changes and outages.
 
-use super::acl;
-use super::client::{self, LastError, refusal};
 use super::cluster::{Cluster, MAX_ATTEMPT_TIMEOUT};
-use crate::log::{LogError, Topic};
+use crate::settings::acl;
+use crate::sockets::client;
+use crate::sockets::client::{LastError, refusal};
+use proto::log::{LogError, Topic};
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use std::sync::atomic::Ordering;
@@ -14,10 +15,10 @@ const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// A broker that has just started may not know its topics for this long.
-pub(super) const MISSING_AFTER: Duration = Duration::from_secs(15);
+pub(crate) const MISSING_AFTER: Duration = Duration::from_secs(15);
 
 /// First and next offset of a partition.
-pub(super) fn bounds<C: ClientContext>(
+pub(crate) fn bounds<C: ClientContext>(
     cluster: &Cluster,
     client: &Client<C>,
     last_error: &LastError,
@@ -34,7 +35,7 @@ pub(super) fn bounds<C: ClientContext>(
 /// [`retry_query`] for a query to the leaders of these partitions. librdkafka caches leaders for 15 minutes, and reports a
 /// leaderless partition as unknown. Each failure therefore refreshes the metadata, which alone decide that a topic is
 /// missing.
-pub(super) fn query_leaders<C: ClientContext, T>(
+pub(crate) fn query_leaders<C: ClientContext, T>(
     cluster: &Cluster,
     client: &Client<C>,
     last_error: &LastError,
@@ -79,7 +80,7 @@ pub(super) fn query_leaders<C: ClientContext, T>(
 ///
 /// Attempts are short at first, so that a refusal is noticed soon. Their timeout doubles, because librdkafka drops a
 /// late reply and its connection (`socket.max.fails`). The next query starts with the timeout that sufficed.
-pub(super) fn retry_query<T>(
+pub(crate) fn retry_query<T>(
     cluster: &Cluster,
     last_error: &LastError,
     timeout: Duration,

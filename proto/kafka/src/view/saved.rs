@@ -4,7 +4,8 @@
 //! only after the login, so a login that exposes its secret to an unverified broker never uses the file.
 
 use super::{KafkaSettings, properties};
-use crate::small_file::{self, Survives};
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -39,7 +40,7 @@ pub(super) fn store(settings: &KafkaSettings, cluster_id: String, mut addresses:
 /// The content of a cache file, if it is recent and this user's own.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let found = path.metadata().ok().filter(|found| found.is_file() && is_own(found))?;
-    let saved = serde_json::from_str(&crate::text::read_file(path, MAX_FILE_BYTES).ok()?).ok()?;
+    let saved = serde_json::from_str(&kfs_base::text::read_file(path, MAX_FILE_BYTES).ok()?).ok()?;
     (found.modified().ok()?.elapsed().unwrap_or_default() < MAX_AGE).then_some(saved)
 }
 

@@ -1,10 +1,10 @@
 //! Broker failures on a mock cluster of three.
 
 use super::*;
-use crate::log::kafka::KafkaLog;
-use crate::log::kafka::tests::{TEST_TIMEOUT, next_ignoring_outages};
-use crate::log::tests::without_children;
-use crate::log::{Log, Start, block_on};
+use crate::KafkaLog;
+use crate::contract_tests::without_children;
+use crate::tests::{TEST_TIMEOUT, next_ignoring_outages};
+use proto::log::{Log, Start, block_on};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::RDKafkaApiKey;

@@ -1,8 +1,9 @@
 //! The brokers and partitions that Kafka has reported, and the decisions that follow. It reads no clock and does no I/O.
 
-use crate::log::Topic;
-use crate::log::kafka::diagnosis::{Broker, Fault, Partition, SUBJECT};
-use crate::log::kafka::settings::KafkaSettings;
+use crate::settings::KafkaSettings;
+use crate::view::diagnosis::{Broker, Fault, Partition};
+use proto::log::FAULT_SUBJECT;
+use proto::log::Topic;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -147,7 +148,10 @@ impl Topology {
         self.listed_at.filter(|at| now < *at + BLOCK_LIFETIME && !self.are_all_silent())?;
         let (id, address) =
             self.former.iter().chain(&self.listed).find(|(_, address)| self.silent.contains_key(*address))?;
-        Some(format!("broker {id} at {} does not reply, but other brokers do", crate::print::escape_controls(address)))
+        Some(format!(
+            "broker {id} at {} does not reply, but other brokers do",
+            kfs_base::print::escape_controls(address)
+        ))
     }
 
     /// Explains a write that timed out although fresh metadata show no fault. Kafka takes 30 s or more to notice a
@@ -160,7 +164,7 @@ impl Topology {
         let name = settings.topic_name(topic);
         (!followers.is_empty()).then(|| {
             format!(
-                "{SUBJECT} {name}/{number} did not acknowledge a write; the link to broker {leader} is slow, or its \
+                "{FAULT_SUBJECT} {name}/{number} did not acknowledge a write; the link to broker {leader} is slow, or its \
                  follower {followers} has stalled"
             )
         })
@@ -204,7 +208,7 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::kafka::sockets::address;
+    use crate::sockets::address;
 
     fn list(topology: &mut Topology, ids: &[i32], now: Instant) {
         topology.set_brokers(Some("id".into()), ids.iter().map(|id| (*id, address("b", id))).collect(), now);

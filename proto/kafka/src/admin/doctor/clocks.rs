@@ -3,14 +3,13 @@
 //! Only transient topics get such records. For a broker that leads none, a server's doctor reads a new request instead.
 
 use super::{KafkaSettings, Operation, Report, Role, Survey, TopicState};
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::producer::Producer;
-use crate::log::kafka::reader;
-use crate::log::{Start, Topic, block_on};
-use chrono::{DateTime, Utc};
+use crate::io::producer::Producer;
+use crate::io::reader;
+use crate::view::cluster::Cluster;
+use proto::log::{Start, Topic, block_on};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 const TOLERANCE_MS: i64 = 5000;
 /// Longer than the interval of heartbeats.
@@ -30,7 +29,7 @@ pub(super) fn examine(settings: &KafkaSettings, role: Role, survey: &Survey, rep
     }
     let cluster = Arc::new(Cluster::new(settings.clone()));
     let producer = Producer::new(&cluster, false, false);
-    let now_ms = || DateTime::<Utc>::from(SystemTime::now()).timestamp_millis();
+    let now_ms = || jiff::Timestamp::now().as_millisecond();
     for (leader, partition) in partition_by_leader {
         let Some(address) = survey.brokers.get(&leader) else { continue };
         let broker = format!("broker {leader} at {address}");

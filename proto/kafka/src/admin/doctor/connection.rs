@@ -2,7 +2,7 @@
 
 use super::listener::{self, Finding};
 use super::{FIX_BROKERS, Inspector, KafkaSettings, Survey};
-use crate::log::LogError;
+use proto::log::LogError;
 use rdkafka::error::RDKafkaErrorCode;
 use std::time::{Duration, Instant};
 

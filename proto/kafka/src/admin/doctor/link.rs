@@ -3,13 +3,13 @@
 //! The test records go to `reads`, which clients and servers may both write. Servers ignore them.
 
 use super::{KafkaSettings, Report};
-use crate::log::connection::growth::{Flow, MIN_ROUND_TRIP};
-use crate::log::kafka::client::Callbacks;
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::producer::Producer;
-use crate::log::kafka::sockets::Direction;
-use crate::log::{LogError, Topic, block_on};
+use crate::connection::growth::{Flow, MIN_ROUND_TRIP};
+use crate::io::producer::Producer;
+use crate::sockets::Direction;
+use crate::sockets::client::Callbacks;
+use crate::view::cluster::Cluster;
 use bytes::Bytes;
+use proto::log::{LogError, Topic, block_on};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 //! kind of listener answers before a login. It carries no secret.
 
 use super::KafkaSettings;
-use crate::print::escape_controls;
+use kfs_base::print::escape_controls;
 use openssl::ssl::{SslConnector, SslMethod, SslVerifyMode};
 use openssl::x509::X509;
 use std::io::{self, Read, Write};

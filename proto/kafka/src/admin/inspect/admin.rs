@@ -1,9 +1,9 @@
 //! Sends admin requests to librdkafka directly, where the rdkafka crate lacks them or drops part of their result.
 
-use super::super::policy::TopicConfig;
 use super::Inspector;
-use crate::log::Topic;
-use crate::print::escape_controls;
+use crate::settings::policy::TopicConfig;
+use kfs_base::print::escape_controls;
+use proto::log::Topic;
 use rdkafka::bindings as native;
 use rdkafka::bindings::rd_kafka_admin_op_t as AdminOp;
 use rdkafka::consumer::Consumer;

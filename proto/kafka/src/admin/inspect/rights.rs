@@ -2,10 +2,10 @@
 //!
 //! The rdkafka crate does not wrap this admin call, so it goes to librdkafka directly.
 
-use super::super::acl::Operation;
 use super::Inspector;
 use super::admin::{array, succeeded};
-use crate::log::Topic;
+use crate::settings::acl::Operation;
+use proto::log::Topic;
 use rdkafka::bindings as native;
 use rdkafka::bindings::{rd_kafka_AclOperation_t as NativeOperation, rd_kafka_admin_op_t as AdminOp};
 use rdkafka::error::RDKafkaErrorCode;

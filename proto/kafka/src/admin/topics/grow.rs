@@ -1,9 +1,9 @@
 //! Adds partitions to `replies` and `bulk`.
 
-use crate::log::kafka::inspect::{Inspector, TopicState};
-use crate::log::kafka::script;
-use crate::log::kafka::settings::KafkaSettings;
-use crate::log::{LogError, Topic, block_on};
+use crate::admin::inspect::{Inspector, TopicState};
+use crate::settings::KafkaSettings;
+use crate::settings::script;
+use proto::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, NewPartitions};
 use rdkafka::error::RDKafkaErrorCode;
 use std::time::{Duration, Instant};

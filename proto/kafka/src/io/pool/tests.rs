@@ -1,11 +1,11 @@
 //! Tests lanes with a fixed demand, behind a proxy that drops and refuses connections.
 
 use super::View;
-use crate::log::kafka::properties::CONNECTION_LIMIT;
-use crate::log::kafka::tests::{Broker, Proxy, TEST_TIMEOUT, next_ignoring_outages};
-use crate::log::kafka::{KafkaLog, KafkaSettings};
-use crate::log::{Consumer, Log, Start, Topic, block_on};
+use crate::settings::properties::CONNECTION_LIMIT;
+use crate::tests::{Broker, Proxy, TEST_TIMEOUT, next_ignoring_outages};
+use crate::{KafkaLog, KafkaSettings};
 use bytes::Bytes;
+use proto::log::{Consumer, Log, Start, Topic, block_on};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use std::collections::BTreeMap;
@@ -117,7 +117,7 @@ fn refused_lanes_are_no_error() {
     std::thread::sleep(Duration::from_millis(1500));
     assert_eq!(setup.transfer(1, &mut StdRng::seed_from_u64(1), |_, _| {}), 0);
     assert_eq!(setup.lanes(), [0, 0]);
-    assert!(crate::log::kafka::incidents::last_refusal().is_none());
+    assert!(crate::sockets::incidents::last_refusal().is_none());
 }
 
 #[test]

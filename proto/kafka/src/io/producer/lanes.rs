@@ -1,15 +1,15 @@
-//! Spreads the records that need no order over a producer's [lanes](crate::log::kafka::pool).
+//! Spreads the records that need no order over a producer's [lanes](crate::io::pool).
 //!
 //! A record that fails on a lane is sent again by the producer's own client, which alone reports errors.
 
 use super::{Producer, Running};
-use crate::log::Topic;
-use crate::log::kafka::client::Callbacks;
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::native::Native;
-use crate::log::kafka::pool::{Lane, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
-use crate::log::kafka::sockets::Direction;
-use crate::mutex::lock;
+use crate::io::pool::{Lane, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
+use crate::sockets::Direction;
+use crate::sockets::client::Callbacks;
+use crate::sockets::native::Native;
+use crate::view::cluster::Cluster;
+use kfs_base::mutex::lock;
+use proto::log::Topic;
 use rdkafka::producer::{Producer as _, PurgeConfig};
 use std::sync::{Arc, Mutex};
 

@@ -3,11 +3,11 @@
 //! `assign` needs a group id, and librdkafka then keeps a second connection, to the group's coordinator. Its simple
 //! consumer API needs neither, but the `rdkafka` crate does not wrap that.
 
-use crate::log::LogError;
-use crate::log::kafka::client::Callbacks;
-use crate::log::kafka::sockets::Sockets;
-use crate::log::kafka::view::View;
-use crate::mutex::lock;
+use crate::sockets::Sockets;
+use crate::sockets::client::Callbacks;
+use crate::view::View;
+use kfs_base::mutex::lock;
+use proto::log::LogError;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientConfig, bindings};

@@ -3,9 +3,9 @@
 //! Such a partition joins at its end once it has a leader. The records before that are skipped, and clients repeat them.
 
 use super::{Fetcher, Offsets, Position, Reader, serve_events};
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::query::retry_query;
-use crate::log::{LogError, Sink, Start, Topic};
+use crate::view::cluster::Cluster;
+use crate::view::query::retry_query;
+use proto::log::{LogError, Sink, Start, Topic};
 use rdkafka::consumer::Consumer;
 use rdkafka::metadata::Metadata;
 use std::ops::ControlFlow;

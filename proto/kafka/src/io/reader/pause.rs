@@ -1,8 +1,8 @@
 //! The paused state of a consumer. If it loses all brokers it ends, and its owner opens another on demand.
 
 use super::{Offsets, Position, Reader, boundary_offsets};
-use crate::log::Sink;
-use crate::log::pause::Command;
+use proto::log::PauseCommand as Command;
+use proto::log::Sink;
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::topic_partition_list::Offset;
 use std::ops::ControlFlow;

@@ -1,9 +1,9 @@
 //! Chooses a consumer's timeouts and fetch size by what it reads, and by the speed of its link.
 
-use crate::log::connection::FetchSize;
-use crate::log::kafka::client;
-use crate::log::kafka::cluster::Cluster;
-use crate::log::{Start, Topic};
+use crate::connection::FetchSize;
+use crate::sockets::client;
+use crate::view::cluster::Cluster;
+use proto::log::{Start, Topic};
 use std::time::Duration;
 
 const FETCH_WAIT: Duration = Duration::from_millis(500);

@@ -5,9 +5,9 @@
 //! topic resumes with any leader, and relies on the stall check.
 
 use super::{LEADER_QUERY_TIMEOUT, POLL_TIMEOUT, Reader, StallDetector, open, serve_events, stall_check_timeout};
-use crate::log::connection::{Action, Sample};
-use crate::log::kafka::query::MISSING_AFTER;
-use crate::log::{Sink, Topic};
+use crate::connection::{Action, Sample};
+use crate::view::query::MISSING_AFTER;
+use proto::log::{Sink, Topic};
 use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::topic_partition_list::Offset;

@@ -3,10 +3,10 @@
 //! A thread owns each spare, and closes it if no reader takes it. Once it is offered, only the reader polls it.
 
 use super::{Callbacks, Fetcher, Profile, config, serve_events};
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::warm_up;
-use crate::log::{Start, Topic};
-use crate::mutex::lock;
+use crate::sockets::warm_up;
+use crate::view::cluster::Cluster;
+use kfs_base::mutex::lock;
+use proto::log::{Start, Topic};
 use rdkafka::consumer::Consumer;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak, mpsc};
@@ -17,7 +17,7 @@ use std::time::Duration;
 const LIFETIME: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-pub(in crate::log::kafka) struct Spares(Mutex<BTreeMap<Topic, Spare>>);
+pub struct Spares(Mutex<BTreeMap<Topic, Spare>>);
 
 struct Spare {
     profile: Profile,
@@ -65,8 +65,8 @@ impl Spares {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::kafka::tests::{connected, next};
-    use crate::log::{Log, block_on};
+    use crate::tests::{connected, next};
+    use proto::log::{Log, block_on};
 
     #[test]
     fn a_reader_takes_the_spare_and_starts_at_the_current_end() {

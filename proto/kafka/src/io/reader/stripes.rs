@@ -1,4 +1,4 @@
-//! Reads content over several [lanes](crate::log::kafka::pool), each of which fetches one batch at a time.
+//! Reads content over several [lanes](crate::io::pool), each of which fetches one batch at a time.
 //!
 //! * Records are delivered in order, and only from the consumer's own partitions.
 //! * Meanwhile the consumer's own client fetches nothing, and polls the end offsets instead.
@@ -8,13 +8,14 @@
 mod plan;
 
 use super::{Fetcher, Fingerprint, Offsets, Reader, config, list_offsets, offsets_in, record_of, stall_check_timeout};
-use crate::log::kafka::client::{Callbacks, serve_events};
-use crate::log::kafka::cluster::Cluster;
-use crate::log::kafka::pool::{self, OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
-use crate::log::kafka::sockets::Direction;
-use crate::log::kafka::warm_up;
-use crate::log::{Sink, Topic};
+use crate::io::pool;
+use crate::io::pool::{OPEN_TIMEOUT, Pool, SILENCE_LIMIT};
+use crate::sockets::Direction;
+use crate::sockets::client::{Callbacks, serve_events};
+use crate::sockets::warm_up;
+use crate::view::cluster::Cluster;
 use plan::{Plan, Slice};
+use proto::log::{Sink, Topic};
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::Offset;
@@ -173,7 +174,7 @@ impl Lane {
     ) -> Option<Lane> {
         let mut config = config(cluster, profile);
         for (key, value) in LANE_PROPERTIES {
-            crate::log::kafka::properties::replace(&mut config, key, value);
+            crate::settings::properties::replace(&mut config, key, value);
         }
         let fetcher =
             Fetcher::open(&cluster.view, &config, callbacks, Some(cluster.name(partitions.first()?.0))).ok()?;

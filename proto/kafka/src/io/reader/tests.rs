@@ -1,11 +1,12 @@
 //! Tests the consumer with transaction markers, truncation, corruption and outages.
 
 use super::*;
-use crate::log::connection::FetchSize;
-use crate::log::kafka::tests::{TEST_TIMEOUT, assert_threads_end, connected, mocked, next, next_ignoring_outages};
-use crate::log::kafka::{KafkaLog, KafkaSettings};
-use crate::log::tests::without_children;
-use crate::log::{Log, block_on, embedded::EmbeddedBroker};
+use crate::connection::FetchSize;
+use crate::contract_tests::without_children;
+use crate::embedded::EmbeddedBroker;
+use crate::tests::{TEST_TIMEOUT, assert_threads_end, connected, mocked, next, next_ignoring_outages};
+use crate::{KafkaLog, KafkaSettings};
+use proto::log::{Log, block_on};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
 
@@ -252,14 +253,14 @@ fn profile(topic: Topic) -> Profile {
 #[test]
 fn a_consumer_with_small_fetches_reads_the_largest_record_on_one_connection() {
     let (_broker, log) = connected();
-    block_on(log.append(Topic::Bulk, 0, vec![7; crate::log::MAX_RECORD_BYTES].into())).expect("appended");
+    block_on(log.append(Topic::Bulk, 0, vec![7; proto::log::MAX_RECORD_BYTES].into())).expect("appended");
     let (consumer, _) = open(&log.cluster, profile(Topic::Bulk).with_fetch_size(FetchSize::Small)).expect("opens");
     consumer.start("t.bulk", 0, 0).expect("starts");
     assert_eq!(
         consumer.poll(TEST_TIMEOUT).expect("in time").expect("a record").payload_len(),
-        crate::log::MAX_RECORD_BYTES
+        proto::log::MAX_RECORD_BYTES
     );
-    assert!(consumer.sockets().take_traffic().received_bytes > crate::log::MAX_RECORD_BYTES as u64);
+    assert!(consumer.sockets().take_traffic().received_bytes > proto::log::MAX_RECORD_BYTES as u64);
     // The bootstrap connection closes in the background.
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(consumer.sockets().take_traffic().ready, 1);

@@ -3,10 +3,10 @@
 //! Unlike there, a source that is configured but fails is an error: the next one would log in as someone else.
 
 use super::super::command::{COMMAND_TIMEOUT, run};
-use super::super::script::quote;
 use super::credentials::{Credentials, encode_query};
 use super::environment::{CONTAINER_ENDPOINT, Environment, INSTANCE_ENDPOINT, Table, read_token};
 use super::http::{self, Http};
+use kfs_base::escape::quoted;
 use reqwest::Method;
 use std::time::SystemTime;
 
@@ -101,7 +101,7 @@ impl<'a> Chain<'a> {
             ));
         }
         self.profile(name, depth)?.ok_or_else(|| {
-            format!("the profile {name:?} has no credentials; run `aws configure --profile {}`", quote(name))
+            format!("the profile {name:?} has no credentials; run `aws configure --profile {}`", quoted(name))
         })
     }
 
@@ -196,7 +196,7 @@ fn own_credentials(name: &str, profile: &Table) -> Result<Option<Credentials>, S
     let has_session = ["sso_session", "sso_start_url", "login_session"].iter().any(|key| profile.get(key).is_some());
     let (program, command) = match profile.get("credential_process") {
         Some(command) => ("credential_process", command.to_owned()),
-        None if has_session => ("the AWS CLI", format!("aws configure export-credentials --profile={}", quote(name))),
+        None if has_session => ("the AWS CLI", format!("aws configure export-credentials --profile={}", quoted(name))),
         None => {
             let keys = ["aws_access_key_id", "aws_secret_access_key", "aws_session_token"];
             return Ok(Credentials::new(keys.map(|key| profile.get(key))));

@@ -1,7 +1,7 @@
 //! AWS credentials and Signature Version 4. `object_store` presigns URLs only for S3.
 
-use chrono::{DateTime, Utc};
 use hkdf::hmac::{Hmac, Mac};
+use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Url;
 use sha2::{Digest, Sha256};
@@ -34,9 +34,9 @@ impl Credentials {
     pub fn from_reply<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Credentials, String> {
         let keys = [field("AccessKeyId"), field("SecretAccessKey"), field("SessionToken").or(field("Token"))];
         let credentials = Credentials::new(keys).ok_or("the reply lacks AccessKeyId or SecretAccessKey")?;
-        let expires = field("Expiration").map(DateTime::parse_from_rfc3339).transpose();
+        let expires = field("Expiration").map(str::parse::<Timestamp>).transpose();
         let expires = expires.map_err(|_| "the reply has an invalid Expiration")?;
-        Ok(Credentials { expires: expires.map(SystemTime::from), ..credentials })
+        Ok(Credentials { expires: expires.and_then(|at| SystemTime::try_from(at).ok()), ..credentials })
     }
 
     pub fn from_json(text: &str) -> Result<Credentials, String> {
@@ -53,7 +53,7 @@ impl Credentials {
         parameters: &[(&str, &str)],
         now: SystemTime,
     ) -> String {
-        let time = DateTime::<Utc>::from(now).format("%Y%m%dT%H%M%SZ").to_string();
+        let time = Timestamp::try_from(now).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ").to_string();
         let scope = format!("{}/{region}/{service}/aws4_request", &time[..8]);
         let (credential, seconds) = (format!("{}/{scope}", self.key_id), URL_LIFETIME.as_secs().to_string());
         let mut pairs = vec![

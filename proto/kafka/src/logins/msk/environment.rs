@@ -54,7 +54,7 @@ impl Environment {
     pub fn profile(&self, name: &str) -> Result<Table, String> {
         let mut profile = Table::default();
         for path in [CONFIG_FILE, CREDENTIALS_FILE].into_iter().filter_map(|variable| self.get(variable)) {
-            match crate::text::read_file(Path::new(path), MAX_FILE_BYTES) {
+            match kfs_base::text::read_file(Path::new(path), MAX_FILE_BYTES) {
                 Ok(text) => add_section(&text, name, &mut profile),
                 Err(error) if matches!(error.kind(), NotFound | NotADirectory) => {}
                 Err(error) => return Err(format!("cannot read {path}: {error}")),
@@ -65,7 +65,7 @@ impl Environment {
 }
 
 pub(super) fn read_token(path: &str) -> Result<Zeroizing<String>, String> {
-    let text = crate::text::read_file(Path::new(path), MAX_FILE_BYTES);
+    let text = kfs_base::text::read_file(Path::new(path), MAX_FILE_BYTES);
     text.map(|text| Zeroizing::new(text.trim().to_owned())).map_err(|error| format!("cannot read {path}: {error}"))
 }
 

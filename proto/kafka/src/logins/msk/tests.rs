@@ -2,7 +2,7 @@
 
 use super::environment::{CONFIG_FILE, CONTAINER_ENDPOINT, CREDENTIALS_FILE, INSTANCE_ENDPOINT};
 use super::*;
-use crate::log::tests::lock_children;
+use crate::contract_tests::lock_children;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};

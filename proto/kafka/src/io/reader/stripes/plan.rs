@@ -1,6 +1,6 @@
 //! Assigns offsets to a consumer's lanes, and puts their records back in order. It does no I/O.
 
-use crate::log::{Record, Topic};
+use proto::log::{Record, Topic};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
