@@ -16,9 +16,9 @@ mod shares;
 mod user_status;
 pub mod users;
 
-use crate::data::Identity;
-use crate::live::next_frame;
-use crate::own_records::{OwnRecords, QueuedRecord};
+use crate::state::live::next_frame;
+use crate::state::own_records::{OwnRecords, QueuedRecord};
+use crate::storage::data::Identity;
 use fingerprints::Fingerprints;
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{ClusterKey, KeyPair, PublicKey};
@@ -47,6 +47,8 @@ pub enum AdminError {
     Refused { tried: String, reason: Refusal },
     #[error("cannot {tried}: unexpected reply; check that the server and this program have the same version")]
     WrongAnswer { tried: String },
+    #[error("the cluster has machine version {version}, which is too old for this program; upgrade the servers first")]
+    OldServers { version: u32 },
     #[error("cannot {tried}: {reason}")]
     Keys { tried: String, reason: String },
     #[error("{file}: {problems} of its lines cannot be imported, so no users were added\n{list}")]
@@ -62,6 +64,7 @@ pub struct Admin {
     replies: Consumer,
     replies_partition: u32,
     timeout: Duration,
+    has_checked_version: bool,
 }
 
 /// The log's epoch according to the latest server records, or `None` if partition 0 has no recent ones. Each step
@@ -145,7 +148,16 @@ impl Admin {
         let own = OwnRecords::new(log, cluster.clone(), RunId::random());
         own.open(0, epoch, ServerRecord::Incarnation { server: ServerId::random(), supports: 0 }).appended.await?;
         let (recovery, fingerprints) = (identity.recovery, Fingerprints::default());
-        Ok(Admin { cluster, recovery, fingerprints, own, replies, replies_partition, timeout })
+        Ok(Admin {
+            cluster,
+            recovery,
+            fingerprints,
+            own,
+            replies,
+            replies_partition,
+            timeout,
+            has_checked_version: false,
+        })
     }
 
     /// Records and verifies users' keys in a file beside this half of the recovery key.
@@ -209,7 +221,7 @@ impl Admin {
     }
 
     /// Waits for a reply as [`Admin::send`] does.
-    async fn reply_to<T: DeserializeOwned>(
+    async fn reply_to<T: DeserializeOwned + Send>(
         &mut self,
         QueuedRecord { number, record, appended }: QueuedRecord,
         attempts: &mut Vec<(u64, [u8; 32])>,

@@ -24,27 +24,31 @@ mod servers;
 mod shares;
 mod topic_guard;
 mod topics;
+pub mod trace;
 mod usage;
 mod user_status;
 
 use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError, account_list};
-use crate::data::{self, DataError, Identity};
-use crate::disk::Disk;
-use crate::metrics::{CountMessages, ServerMetrics};
-use crate::s3::Location;
+use crate::services::metrics::{CountMessages, ServerMetrics};
+use crate::storage::data;
+use crate::storage::data::{DataError, Identity};
+use crate::storage::disk::Disk;
+use crate::storage::s3::Location;
 use crate::{NewLog, Server, ServerConfig};
 use accounts::Accounts;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
+use kfs_base::escape::quoted;
+use kfs_base::print::PrintError;
+use kfs_base::{errln, outln, text};
+use kfs_config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::keys::KeyPair;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Layout, Log, LogError};
 use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
-use proto::print::PrintError;
-use proto::{Epoch, ServerId, errln, outln, text};
+use proto::{Epoch, ServerId};
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
@@ -344,7 +348,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         return code;
     }
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
-    unsafe { proto::config::ticket_cache::enable() };
+    unsafe { kfs_config::ticket_cache::enable() };
     let cli = Cli::parse_from(args);
     let level = if matches!(cli.command, Command::Run(_)) { "info" } else { "warn" };
     let filter = tracing_subscriber::EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| level.into());
@@ -361,7 +365,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if matches!(error.downcast_ref(), Some(PrintError::Closed)) => ExitCode::SUCCESS,
         Err(error) => {
-            proto::errln!("kfs-server: {error:#}");
+            kfs_base::errln!("kfs-server: {error:#}");
             backup::failure_status(&error)
         }
     }
@@ -401,7 +405,7 @@ fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>
         "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
         recovery.display()
     )?;
-    outln!("next: kfs-server run --data {}\n{BROKERS_HINT}", backup::shell_word(data))?;
+    outln!("next: kfs-server run --data {}\n{BROKERS_HINT}", quoted(data))?;
     Ok(())
 }
 
@@ -685,18 +689,12 @@ pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow
             let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
             let first = ask(&format!("{prompt}: "))
                 .context("cannot ask for the password; give it with --password-file FILE, or - for standard input")?;
-            if *first != *ask("Again: ")? {
-                bail!("the two passwords differ");
-            }
+            ensure!(*first == *ask("Again: ")?, "the two passwords differ");
             Zeroizing::new(first.as_bytes().to_vec())
         }
     };
-    if password.is_empty() {
-        bail!("the password is empty");
-    }
-    if password.len() > MAX_PASSWORD_BYTES {
-        bail!("a password has at most {MAX_PASSWORD_BYTES} bytes");
-    }
+    ensure!(!password.is_empty(), "the password is empty");
+    ensure!(password.len() <= MAX_PASSWORD_BYTES, "a password has at most {MAX_PASSWORD_BYTES} bytes");
     if let Some(warning) = text::password_warning(&password) {
         errln!("{program}: the password {warning}");
     }

@@ -1,7 +1,7 @@
 //! The settings of a server.
 
-use crate::disk::Disk;
-use crate::replica::ReplicaTiming;
+use crate::state::replica::ReplicaTiming;
+use crate::storage::disk::Disk;
 use kfs_machine::MACHINE_VERSION;
 use proto::clock::Clock;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// The settings for [`Server::start`](crate::Server::start).
 #[derive(Clone)]
 pub struct ServerConfig {
-    /// The data directory, made by [`crate::data::init`].
+    /// The data directory, made by [`crate::storage::data::init`].
     pub data: PathBuf,
     /// The cluster key, if it is not in the data directory.
     pub key_file: Option<PathBuf>,
@@ -22,7 +22,8 @@ pub struct ServerConfig {
     pub cache_bytes: usize,
     /// The wall clock.
     pub clock: Clock,
-    /// The newest state machine version to run and advertise. It must not exceed what this program implements.
+    /// The newest state machine version to run and advertise. It must be at least `MIN_SERVED_VERSION`,
+    /// and not exceed what this program implements.
     pub supports: u32,
     /// The timing of heartbeats, failover and upkeep.
     pub rules: ReplicaTiming,
@@ -30,7 +31,7 @@ pub struct ServerConfig {
     pub disk: Disk,
     /// Replaces the data directory's bucket.
     #[cfg(test)]
-    pub(crate) bucket: Option<std::sync::Arc<crate::s3::Bucket>>,
+    pub(crate) bucket: Option<std::sync::Arc<crate::storage::s3::Bucket>>,
 }
 
 impl ServerConfig {

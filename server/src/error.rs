@@ -1,9 +1,9 @@
 //! Why a server does not start, or stops. Each is one line for the operator.
 
-use crate::data_error::{DataError, fix_for_full_disk};
-use crate::disk::verified::REPAIR;
-use crate::packs::PackError;
-use crate::store::StoreError;
+use crate::storage::data_error::{DataError, fix_for_full_disk};
+use crate::storage::disk::verified::REPAIR;
+use crate::storage::packs::PackError;
+use crate::storage::store::StoreError;
 use kfs_machine::effect::{NotApplied, short};
 use proto::log::{LogError, Topic};
 use proto::{Epoch, ServerId};
@@ -157,6 +157,6 @@ fn with_fix(error: &impl ToString) -> String {
 }
 
 fn format_utc(ms: i64) -> String {
-    chrono::DateTime::from_timestamp_millis(ms)
-        .map_or_else(|| "at an unknown time".to_owned(), |at| format!("{}", at.format("%F %T UTC")))
+    jiff::Timestamp::from_millisecond(ms)
+        .map_or_else(|_| "at an unknown time".to_owned(), |at| at.strftime("%F %T UTC").to_string())
 }

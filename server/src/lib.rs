@@ -1,7 +1,7 @@
 //! The kfs storage server. It applies the Kafka request log to the state machine in `kfs_machine`, stores the result
 //! and replies to clients.
 //!
-//! [`Server`] runs the apply loop, [`store`] holds the metadata rows, [`packs`] holds file content, and [`admin`] is
+//! [`Server`] runs the apply loop, [`storage::store`] holds the metadata rows, [`storage::packs`] holds file content, and [`admin`] is
 //! the administration client. `README.md` describes the architecture.
 //!
 //! # Invariants
@@ -17,46 +17,20 @@
 //! # Files to read first
 //!
 //! * `src/run/apply.rs`: the apply loop
-//! * `src/store.rs`: rows and checkpoints
-//! * `src/packs.rs`: file content
+//! * `src/storage/store.rs`: rows and checkpoints
+//! * `src/storage/packs.rs`: file content
 
 pub mod admin;
 mod backup;
-mod backup_age;
-pub mod check;
 pub mod cli;
 mod config;
-mod counters;
-pub mod data;
-mod data_error;
-pub mod disk;
-mod download;
 mod error;
-mod health;
-mod ingest;
-mod last_record;
-mod live;
-mod login;
-mod maintenance;
-mod metrics;
-mod own_records;
-pub mod packs;
-mod partition;
-mod query;
-pub mod replica;
-mod report;
 mod restore_points;
-mod routing;
 mod run;
-mod s3;
-mod sessions;
-mod stale;
-pub mod state_copy;
-pub mod store;
+pub mod services;
+pub mod state;
+pub mod storage;
 mod text;
-pub mod trace;
-mod traffic;
-mod unreadable;
 
 pub use config::{NewLog, ServerConfig};
 pub use error::ServerError;

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    proto::exit::now(server::cli::main(std::env::args_os().collect()))
+    kfs_base::exit::now(server::cli::main(std::env::args_os().collect()))
 }

@@ -7,12 +7,14 @@ mod capture;
 mod format;
 pub(crate) mod restore;
 
-use crate::backup_age::{self, Kind, unix_now_s};
-use crate::data::{self, Identity};
-use crate::packs::Packs;
-use crate::query::Query;
 use crate::run::StateAccess;
-use crate::s3::{Bucket, block_on};
+use crate::state::query::Query;
+use crate::storage::backup_age;
+use crate::storage::backup_age::{Kind, unix_now_s};
+use crate::storage::data;
+use crate::storage::data::Identity;
+use crate::storage::packs::Packs;
+use crate::storage::s3::{Bucket, block_on};
 use anyhow::{Context, Result};
 use format::{Listing, PointId, PointWriter};
 use std::fs;
@@ -236,7 +238,7 @@ mod tests {
 
     #[test]
     fn only_consent_lowers_the_number_of_points() {
-        let mock = crate::s3::mock::MockS3::start();
+        let mock = crate::storage::s3::mock::MockS3::start();
         let oldest_of = |newest: u64, schedule: &mut Schedule| {
             let manifest = |number| (format!("points/{number:010}-5.manifest"), Vec::new());
             mock.state().objects = (1..=newest).map(manifest).collect();
@@ -251,7 +253,7 @@ mod tests {
 
     #[test]
     fn an_undeletable_point_stays_complete_and_the_others_expire() {
-        let mock = crate::s3::mock::MockS3::start();
+        let mock = crate::storage::s3::mock::MockS3::start();
         let objects = |number: u64| ["0", "manifest"].map(|suffix| format!("points/{number:010}-5.{suffix}"));
         mock.state().objects = (1..=3).flat_map(objects).map(|key| (key, Vec::new())).collect();
         mock.state().failing = Some(("DELETE /b/points/0000000001-5.manifest", 403, "AccessDenied"));

@@ -3,7 +3,7 @@
 //! * [`apply`](self::apply) is the apply loop. It runs on the request log's consumer thread, and a second thread
 //!   handles its timers and queries.
 //! * One thread each writes checkpoints, ingests `chunks` and writes packs. Logins and downloads are tasks on the
-//!   server's own runtime. They send a [`Query`](crate::query::Query) to read the state, so only the apply loop touches it.
+//!   server's own runtime. They send a [`Query`](crate::state::query::Query) to read the state, so only the apply loop touches it.
 //! * Only metrics are global, so several servers can run in one process.
 
 mod apply;
@@ -20,25 +20,27 @@ pub mod tasks;
 pub mod testing;
 
 use crate::config::{NewLog, ServerConfig};
-use crate::data::DataDir;
-use crate::disk::metadata::MetadataDisk;
-use crate::download;
 use crate::error::ServerError;
-use crate::health::{Health, Monitor};
-use crate::ingest;
-use crate::live::LiveConsumer;
-use crate::login;
-use crate::maintenance::{self, Maintenance};
-use crate::own_records::OwnRecords;
-use crate::packs::Packs;
-use crate::query::{Control, Probe, QuerySender};
-use crate::routing::Router;
-use crate::s3::Bucket;
-use crate::sessions::Sessions;
-use crate::state_copy::send;
+use crate::services::download;
+use crate::services::ingest;
+use crate::services::login;
+use crate::services::maintenance;
+use crate::services::maintenance::Maintenance;
+use crate::services::placement::Placement;
+use crate::services::state_copy::send;
+use crate::state::health::{Health, Monitor};
+use crate::state::live::LiveConsumer;
+use crate::state::own_records::OwnRecords;
+use crate::state::query::{Control, Probe, QuerySender};
+use crate::state::sessions::Sessions;
+use crate::storage::data::DataDir;
+use crate::storage::disk::metadata::MetadataDisk;
+use crate::storage::packs::Packs;
+use crate::storage::s3::Bucket;
 use crate::text::panic_reason;
 use apply::{Apply, Failover, Opening};
 use checkpoints::CheckpointWriter;
+use kfs_machine::MIN_SERVED_VERSION;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::{Consumer, Log, Topic};
@@ -83,7 +85,7 @@ struct BackgroundRuntime(Option<tokio::runtime::Runtime>);
 
 impl BackgroundRuntime {
     fn start() -> Result<BackgroundRuntime, ServerError> {
-        proto::memory::give_back_when_idle();
+        kfs_base::memory::give_back_when_idle();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("kfs-server")
@@ -312,10 +314,10 @@ impl Parts {
             in_simulation: config.disk.is_inline(),
         };
         let start::StartupPlan { partitions, consumer, new_epoch, begun, .. } = plan;
-        // Recovery must not raise a version that the operator has held back.
+        // Recovery must not raise a version that the operator has held back, unless it is too old to serve.
         let is_recovery = matches!(config.on_new_log, NewLog::NewEpochOnly | NewLog::NewEpochAnyway);
         let current = partitions.iter().map(|partition| partition.machine.version()).max();
-        let supports = current.filter(|_| is_recovery).unwrap_or(config.supports);
+        let supports = current.filter(|_| is_recovery).unwrap_or(config.supports).max(MIN_SERVED_VERSION);
         let apply = Apply {
             partitions,
             checkpoints,
@@ -332,6 +334,8 @@ impl Parts {
                 new_epoch,
                 begun,
                 uploads_lost,
+                // A cluster that is held at an older version may have servers that would ignore the suspensions.
+                is_restore: data.is_restored() && config.supports > MIN_SERVED_VERSION,
                 data: data.clone(),
                 append_time: config.append_time,
                 volatile: config.volatile,
@@ -452,10 +456,10 @@ impl Services {
             data: self.data.path().into(),
         };
         task::spawn_on(&self.runtime, send::serve(source, pulled));
-        let router = Router::new(self.log.clone(), layout, self.sessions.clone(), queries.clone());
-        task::spawn_on(&self.runtime, router.clone().discover());
+        let placement = Placement::new(self.log.clone(), layout, self.sessions.clone());
+        task::spawn_on(&self.runtime, placement.clone().discover());
         let downloads = download::serve(download::Downloads {
-            router: router.clone(),
+            placement: placement.clone(),
             server: self.data.identity.server,
             balancer: self.balancer.clone(),
             tuning: self.tuning,
@@ -472,7 +476,7 @@ impl Services {
         });
         task::spawn_on(&self.runtime, downloads);
         let logins = login::serve(login::Logins {
-            router,
+            placement,
             log: self.log.clone(),
             cluster: self.cluster.clone(),
             own: self.own.clone(),

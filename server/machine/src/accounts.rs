@@ -5,21 +5,25 @@
 
 mod credentials;
 mod erase;
-mod mirror;
+mod handover;
+mod memberships;
+mod owner_copy;
 mod preflight;
 mod relocate;
 mod revocation;
 mod share_records;
 mod shares;
-mod transfer;
 mod user_status;
 mod users;
 
 pub(super) use credentials::note_login;
 pub(super) use erase::erase_step;
 pub use erase::{deleted_share, homes_below, next_to_erase};
-pub use mirror::{OwnerState, mirrored_homes};
-pub(super) use mirror::{is_local, owner_state};
+pub(super) use handover::check_transfer;
+pub use memberships::add_limit_and_suspensions;
+pub(super) use memberships::suspend_members;
+pub use owner_copy::{OwnerState, copied_homes};
+pub(super) use owner_copy::{is_local, owner_state};
 pub(super) use preflight::Preflights;
 pub(super) use relocate::Relocations;
 #[cfg(test)]
@@ -28,7 +32,6 @@ pub(super) use revocation::{Revocation, apply_revocation, revoked_sessions};
 pub use share_records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 pub(super) use share_records::{check_forward, share_record, share_summary};
 pub(super) use shares::{change_share, create_share, leave_share, skip_shares};
-pub(super) use transfer::check_transfer;
 pub use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
 pub(super) use users::{LoginFailures, begin_epoch, confirm_delivery, deliveries, user_ended};
 pub use users::{UsersRow, home_keys};
@@ -88,7 +91,7 @@ pub enum AccountRecord {
     Erase { home: NamespaceId },
     /// Partition 0, from machine version 3: an administrator lists, transfers or deletes shares.
     AdminShares { replies_partition: u32, request: ShareRequest },
-    /// The share's partition, from machine version 3: changes a share or its owner's mirrored quota.
+    /// The share's partition, from machine version 3: changes a share or its owner's copied quota.
     Share(Box<ShareRecord>),
     /// Partition 0, from machine version 4: an administrator asks for the servers' conditions, or for a report.
     /// Neither changes the state. A server before 0.1.4 ignores `report`, and replies with the conditions.

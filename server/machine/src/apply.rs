@@ -14,7 +14,7 @@ use super::features::Feature;
 use super::kv::Kv;
 use super::rows::Transaction;
 use super::sessions::open_ticket;
-use super::{Machine, history, tree};
+use super::{Machine, migrate};
 use bytes::Bytes;
 use proto::Position;
 use proto::frame::{self, Frame, Kind};
@@ -82,18 +82,7 @@ impl Machine {
         };
         match done {
             Ok(()) => {
-                if !txn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
-                    history::note_upgrade(&mut txn);
-                }
-                let had_authors = txn.ctx.has(Feature::Authors);
-                let had_xattr_quota = txn.ctx.has(Feature::XattrQuota);
-                txn.ctx.version = self.cluster.version();
-                if !had_authors && txn.ctx.has(Feature::Authors) {
-                    self.clients.sessions.register_live_authors(&mut txn);
-                }
-                if !had_xattr_quota && txn.ctx.has(Feature::XattrQuota) {
-                    tree::begin_charging_xattrs(&mut txn);
-                }
+                migrate::upgrade_rows(&mut txn, &mut self.clients.sessions, self.cluster.version());
                 self.clients.limit_retained_replies(&mut txn);
                 self.serve_flushed(&mut txn);
                 self.resume_queued(&mut txn);
@@ -135,7 +124,7 @@ impl Machine {
 
     /// Decrypts a client's frame with its session key. An authentic frame that cannot be decoded is only refused,
     /// because a client must not be able to stop a server.
-    fn decrypt<T: DeserializeOwned>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
+    fn decrypt<T: DeserializeOwned + Send>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
         match seal::open(key, frame, &self.context(Direction::ToServer)) {
             Ok(decrypted) => Ok(Ok(decrypted.body)),
             Err(SealError::Unreadable { .. }) => Ok(Err(Refusal::NotUnderstood)),

@@ -190,7 +190,7 @@ impl Check<'_> {
             while let Some(key) = self.first(&from, &prefix_end(&[table])) {
                 let number = key.get(1..5).zip(key.get(1..1 + bytes));
                 let Some((short, long)) = number else {
-                    self.report.violations.add(|| format!("the key {} is too short", hex(&key)));
+                    self.report.violations.add(|| format!("the key {} is too short", hex::encode(&key)));
                     from = [&key[..], &[0]].concat();
                     continue;
                 };
@@ -221,7 +221,7 @@ impl Check<'_> {
         self.rows_with_lookups::<u64>(&prefix, |check, key, count| {
             let violations = &mut check.report.violations;
             let Some(name) = counted_chunk(key) else {
-                return violations.add(|| format!("a reference count has an invalid chunk name: {}", hex(key)));
+                return violations.add(|| format!("a reference count has an invalid chunk name: {}", hex::encode(key)));
             };
             let found = references.remove(&Fingerprint::of_chunk(&name)).unwrap_or(0);
             violations.check(found == count, || {
@@ -255,7 +255,7 @@ impl Check<'_> {
         self.paged(&[table::CONTENT], |check, key, content| {
             let violations = &mut check.report.violations;
             let Some(name) = name_in(&key[1..]).filter(|name| name.topic == Topic::Requests) else {
-                return violations.add(|| format!("inline content has an invalid name: {}", hex(key)));
+                return violations.add(|| format!("inline content has an invalid name: {}", hex::encode(key)));
             };
             let whole = *blake3::hash(content).as_bytes() == name.hash;
             violations.check(whole, || format!("the content {name} does not match its hash"));
@@ -283,7 +283,9 @@ impl Check<'_> {
     fn rows_with_lookups<T: DeserializeOwned>(&mut self, prefix: &[u8], mut visit: impl FnMut(&mut Self, &[u8], T)) {
         self.paged(prefix, |check, key, value| match try_decode(value) {
             Ok(row) => visit(check, key, row),
-            Err(reason) => check.report.violations.add(|| format!("the row {} cannot be read: {reason}", hex(key))),
+            Err(reason) => {
+                check.report.violations.add(|| format!("the row {} cannot be read: {reason}", hex::encode(key)))
+            }
         });
     }
 
@@ -313,8 +315,4 @@ fn u32_at(bytes: &[u8]) -> u32 {
 
 fn u64_at(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -51,6 +51,7 @@ pub enum Modifier {
     Checked(Expected),
     Content(Box<InitialContent>),
     Continue { mark: Mark, ino: Ino },
+    Folder(proto::NamespaceId),
     NoRecall,
     Open,
     Path(Box<PathLookup>),
@@ -267,6 +268,7 @@ impl Command {
             Extension::Checked(expected) => Modifier::Checked(expected),
             Extension::Content(content) => Modifier::Content(content),
             Extension::Continue { mark, ino } => Modifier::Continue { mark, ino },
+            Extension::Folder(share) => Modifier::Folder(share),
             Extension::NoRecall => Modifier::NoRecall,
             Extension::Open => Modifier::Open,
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
@@ -330,6 +332,7 @@ impl Modifier {
             | Modifier::Restore { .. } => {
                 matches!(op, Op::Upload(Upload::Create { .. }))
             }
+            Modifier::Folder(_) => matches!(op, Op::Upload(Upload::Setattr { .. })),
             Modifier::NoRecall => matches!(op, Op::View(_)),
             Modifier::Open => matches!(op, Op::View(View::Lookup { .. })),
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
@@ -348,6 +351,7 @@ impl Modifier {
             Modifier::Checked(expected) => Extension::Checked(expected),
             Modifier::Content(content) => Extension::Content(content),
             Modifier::Continue { mark, ino } => Extension::Continue { mark, ino },
+            Modifier::Folder(share) => Extension::Folder(share),
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
             Modifier::Path(path) => Extension::Path(path),

@@ -1,16 +1,15 @@
 //! Encodes the in-memory state for checkpoints.
 //!
-//! The dump is hashed, so a version-1 state keeps its format byte for byte. Later states use a format number that
-//! version-1 programs refuse.
+//! The dump is hashed, so its bytes never change for a released machine version. `migrate` has the earlier formats.
 
 use super::Machine;
 use super::accounts::{Accounts, AccountsState, LoginFailures, Preflights, Relocations, Revocation};
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Registered, ServerRun};
-use super::features::Feature;
 use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::Gaps;
 use super::locks::{CourtesyLocks, Locks, LocksState};
+use super::migrate;
 use super::queue::{Bursts, Flushes, Queue, QueueState, QueuedRequest, WaitReason, Watchers};
 use super::quota::{Quotas, QuotasState};
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
@@ -26,12 +25,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A dump's first byte. Each constant is named after the machine version that introduced the format.
-const FORMAT_V1: u8 = 2;
-const FORMAT_V2: u8 = 3;
-const FORMAT_V3: u8 = 4;
-/// MessagePack's headers for arrays of two and three elements.
-const PAIR: u8 = 0x92;
+/// A dump's first byte, from machine version 3.
+const FORMAT: u8 = 4;
+/// MessagePack's header for an array of three elements.
 const TRIPLE: u8 = 0x93;
 
 /// The in-memory state as a checkpoint stores it. The order of the fields is frozen. Each is documented in its
@@ -264,33 +260,33 @@ impl Machine {
 
 impl MemoryState {
     pub(super) fn dump(&self) -> Vec<u8> {
-        let (has_v2, has_v3) =
-            (Feature::SecondDumpPart.is_in(self.version), Feature::ThirdDumpPart.is_in(self.version));
-        let mut out = match (has_v2, has_v3) {
-            (false, _) => vec![FORMAT_V1],
-            (true, false) => vec![FORMAT_V2, PAIR],
-            (true, true) => vec![FORMAT_V3, TRIPLE],
-        };
-        rmp_serde::encode::write(&mut out, self).expect("the state has an encoding");
-        if has_v2 {
-            rmp_serde::encode::write_named(&mut out, &self.v2).expect("the state has an encoding");
-        }
-        if has_v3 {
-            rmp_serde::encode::write_named(&mut out, &self.v3).expect("the state has an encoding");
-        }
-        out
+        migrate::encode_old_dump(self).unwrap_or_else(|| {
+            let mut dump = self.first_part_after(&[FORMAT, TRIPLE]);
+            append_part(&mut dump, &self.v2);
+            append_part(&mut dump, &self.v3);
+            dump
+        })
     }
 
     pub(super) fn from_dump(dump: &[u8]) -> Result<MemoryState, String> {
-        let live = match dump.split_first() {
-            Some((&FORMAT_V1, rest)) => proto::msgpack::decode(rest),
-            Some((&FORMAT_V2, rest)) => proto::msgpack::decode(rest).map(|(live, v2)| MemoryState { v2, ..live }),
-            Some((&FORMAT_V3, rest)) => {
-                proto::msgpack::decode(rest).map(|(live, v2, v3)| MemoryState { v2, v3, ..live })
-            }
-            Some((version, _)) => return Err(format!("unknown version {version}")),
-            None => return Err("it is empty".into()),
-        };
-        live.map_err(|error| error.to_string())
+        match dump.split_first() {
+            Some((&FORMAT, body)) => proto::msgpack::decode(body)
+                .map(|(first, v2, v3)| MemoryState { v2, v3, ..first })
+                .map_err(|error| error.to_string()),
+            Some((&format, body)) => migrate::decode_old_dump(format, body),
+            None => Err("it is empty".into()),
+        }
     }
+
+    /// Starts a dump with the fields of version 1, which are stored by position.
+    pub(super) fn first_part_after(&self, header: &[u8]) -> Vec<u8> {
+        let mut dump = header.to_vec();
+        rmp_serde::encode::write(&mut dump, self).expect("the state has an encoding");
+        dump
+    }
+}
+
+/// Appends a later part, whose fields are stored by name.
+pub(super) fn append_part(dump: &mut Vec<u8>, part: &impl Serialize) {
+    rmp_serde::encode::write_named(dump, part).expect("the state has an encoding");
 }

@@ -140,13 +140,14 @@ pub struct Applied {
 }
 
 /// How soon the client needs its reply, judging by the request. This is not part of the replicated state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
     /// Locally completed writes, sent before the reply to the previous request arrived.
     Ahead,
     /// Locally completed writes, sent after the previous reply arrived. The mount may be waiting for each reply.
     InStep,
     /// Any other request: a program may be waiting for the reply.
+    #[default]
     Awaited,
 }
 

@@ -1,12 +1,15 @@
 //! Names each behaviour that depends on the state machine version.
 //!
 //! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
-//! version never changes.
+//! version never changes. Only the machine asks about features, because every log starts at version 1.
 
-use proto::message::{Extension, InitialContent, PathLookup, Preflight, Relative, Relocate, ShareTransfer};
+use proto::message::{Extension, InitialContent, PathLookup, Preflight, Relative, Relocate, ShareHandover};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
 pub const MACHINE_VERSION: u32 = 8;
+
+/// Servers raise a lower version to this before they serve. Earlier rules remain only to replay old logs.
+pub const MIN_SERVED_VERSION: u32 = 7;
 
 /// The highest version that a machine accepts. Upgrade tests get one extra version, which only chains hashes
 /// differently.
@@ -60,12 +63,6 @@ pub enum Feature {
     LeavingShares,
     /// An administrator can disable a user.
     UserStatus,
-    /// Every server understands the messages that forward downloads.
-    ForwardedDownloads,
-    /// Restore points pin packs. Older programs would delete those, but refuse a state of this version.
-    RestorePoints,
-    /// Every server replies on the partition that a request names, and discovers added partitions.
-    Routing,
     /// A create can carry the file's content.
     InitialContent,
     /// A create can copy a file from history.
@@ -98,8 +95,6 @@ pub enum Feature {
     ExhaustedDisk,
     /// Reservations block nobody and may together exceed the quota by a bounded amount, so mounts can keep theirs.
     Overshoot,
-    /// Every server can decode a request for the damaged files.
-    DamageReports,
     /// Each home records when its last session ended.
     LastUse,
     /// One request can look up a whole path.
@@ -110,6 +105,10 @@ pub enum Feature {
     PrivateHomes,
     /// A user's mounts get equal allowances, whichever came first.
     EqualAllowances,
+    /// A home records the folder of each share.
+    Folders,
+    /// A new member's history starts at joining.
+    MembershipStarts,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -138,20 +137,21 @@ impl Feature {
             | Self::HistoryPolicy
             | Self::FullDiskRefusesMetadata
             | Self::LeavingShares
-            | Self::UserStatus
-            | Self::ForwardedDownloads
-            | Self::RestorePoints
-            | Self::Routing => 3,
+            | Self::UserStatus => 3,
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::FeedDetails => 4,
             Self::XattrQuota | Self::ClockJumps => 5,
             Self::TransferProofs => 5,
             Self::ReservedClones | Self::AcquiredFiles | Self::ExhaustedDisk => 6,
-            Self::Overshoot | Self::DamageReports | Self::LastUse => 7,
-            Self::ThinningScopes | Self::PrivateHomes | Self::EqualAllowances => 8,
+            Self::Overshoot | Self::LastUse => 7,
+            Self::Folders
+            | Self::MembershipStarts
+            | Self::ThinningScopes
+            | Self::PrivateHomes
+            | Self::EqualAllowances => 8,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
-            Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
+            Self::ShareTransfers => ShareHandover::MACHINE_VERSION,
             Self::CheckedRelocation => Preflight::MACHINE_VERSION,
             Self::FileIdentity => Relative::MACHINE_VERSION,
             Self::PathLookups => PathLookup::MACHINE_VERSION,
@@ -176,6 +176,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Restore { .. } => Feature::RestoredFiles.since(),
         Extension::Continue { .. } => Feature::FileIdentity.since(),
         Extension::Reserved => Feature::ReservedClones.since(),
+        Extension::Folder(_) => Feature::Folders.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),

@@ -8,6 +8,8 @@
 //! expires all marks up to its end, so a readable mark never lacks a row. From version 3, thinning enforces the limit
 //! and frees a low disk. Earlier versions free the oldest rows instead.
 //!
+//! A share's member reads no mark before `Membership::first_mark`, and no earlier change in the feed.
+//!
 //! Work is bounded: a record frees at most [`MIN_FREE_BATCH`] rows plus twice as many as it adds, and ticks visit
 //! namespaces round-robin.
 
@@ -35,13 +37,13 @@ pub(super) use authors::{first_writer, intern_author, next_writer};
 pub(super) use broker_clock::note_clock_jump;
 pub(super) use content::{Charge, Retained, Transition, charge_content, retained_prefix};
 pub(super) use cost::deletion_cost;
-pub(super) use feed::{erase_feed, feed_key, read_feed};
+pub(super) use feed::{erase_feed, feed_key, last_change_number, read_feed};
 pub(super) use feed_names::{index_name, unindex_name};
 pub(super) use feed_record::{record_change, record_rescan};
 pub(super) use losses::{forget_loss, losses, note_loss, note_overwrite};
 pub(super) use marks::{
     HOUR_MS, clock_ms, drop_expired_marks, is_readable, mark_by_id, mark_key, note_upgrade, oldest_time, resolve,
-    split_marks, with_mark,
+    split_marks, start_for_member, with_mark,
 };
 pub(super) use paging::{Gaps, Paging};
 pub(super) use partial::{begin_partial, end_partial, is_partial, is_upload_name};

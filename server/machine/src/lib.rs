@@ -10,7 +10,7 @@
 //!   map.
 //! * A session's requests are admitted in order, and a resent change takes effect once.
 //! * No reply shows a change while another session can still rely on a lease that the change invalidates.
-//! * Rows, dumps and state hashes of a released machine version never change. New behaviour needs a [`Feature`].
+//! * Rows, dumps and state hashes of a released machine version never change. New behaviour needs a `Feature`.
 //!   Variant names and the order of fields are stored. Field names are stored in server records and in the dump parts
 //!   of versions 2 and 3.
 //!
@@ -36,6 +36,7 @@ mod features;
 mod files;
 mod history;
 mod locks;
+mod migrate;
 mod notice;
 mod queue;
 mod quota;
@@ -50,33 +51,33 @@ mod tests;
 
 pub use accounts::{
     AccountRecord, AccountResult, Memberships, OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary,
-    StatusResponse, StatusResult, TransferKeys, UsersRow, deleted_share, home_keys, homes_below, is_disabled,
-    mirrored_homes, next_to_erase,
+    StatusResponse, StatusResult, TransferKeys, UsersRow, add_limit_and_suspensions, copied_homes, deleted_share,
+    home_keys, homes_below, is_disabled, next_to_erase,
 };
 pub use cluster::{Condition, Conditions, Problem};
 pub use cluster::{OF_NO_INCARNATION, Registered};
 pub use device_actions::actions_of_device;
-pub use features::Feature;
-pub use features::MACHINE_VERSION;
+pub use features::{MACHINE_VERSION, MIN_SERVED_VERSION};
 pub use files::quotes_over;
 pub use history::ThinningScope;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
-pub use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
+pub use rows::{HistoryLimit, OwnerCopy, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub use rows::{StoredUsage, add_usage, file_count, find_path, home_usage};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;
-pub use tree::is_marked_exhausted;
+pub use tree::{folder, is_marked_exhausted, share_root};
 
 use accounts::{Accounts, Preflights, Relocations, Revocation};
 use clients::Clients;
 use cluster::Cluster;
 use dump::MemoryState;
 use effect::{Effect, Peer};
+use features::Feature;
 use kv::Kv;
 use proto::keys::ClusterKey;
-use proto::message::{AccountRefusal, AccountRequest, Activity, ShareTransfer, UserName};
+use proto::message::{AccountRefusal, AccountRequest, Activity, ShareHandover, UserName};
 use proto::seal::Key;
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use retention::Retention;
@@ -271,6 +272,11 @@ impl Machine {
         self.clients.locks.namespaces_with_dormant_files()
     }
 
+    /// Whether every server of the cluster understands a [`ThinningScope`] other than `All`.
+    pub fn has_thinning_scopes(&self) -> bool {
+        Feature::ThinningScopes.is_in(self.version())
+    }
+
     /// The size and home of this partition's largest history that can shrink within `scope`.
     pub fn largest_history(&self, kv: &mut dyn Kv, scope: ThinningScope) -> Option<(u64, NamespaceId)> {
         retention::largest_history(&self.cluster, kv, scope)
@@ -326,8 +332,8 @@ impl Machine {
         &self,
         kv: &mut dyn Kv,
         by: Option<&Caller>,
-        transfer: &ShareTransfer,
-        recipient: &Mirror,
+        transfer: &ShareHandover,
+        recipient: &OwnerCopy,
     ) -> Result<(), AccountRefusal> {
         accounts::check_transfer(&self.cluster, kv, by, transfer, recipient)
     }

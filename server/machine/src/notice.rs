@@ -3,7 +3,7 @@
 use proto::chunk::ChunkName;
 use proto::login::CredentialId;
 use proto::message::{
-    AccountRefusal, AccountRequest, ExpiryReason, HistoryPressure, HistoryUsage, ShareTransfer, UserName,
+    AccountRefusal, AccountRequest, ExpiryReason, HistoryPressure, HistoryUsage, ShareHandover, UserName,
 };
 use proto::{NamespaceId, Position, RunId, SessionId};
 use serde::{Deserialize, Serialize};
@@ -116,7 +116,7 @@ pub enum ReportRequest {
 pub enum ShareRequest {
     List { after: NamespaceId },
     Keys { share: NamespaceId, to: UserName },
-    Transfer(Box<ShareTransfer>),
+    Transfer(Box<ShareHandover>),
     Destroy { share: NamespaceId },
 }
 

@@ -10,12 +10,14 @@
 //! * A session may add without a reservation until its first `Reserve` shows that it knows of the quota.
 //! * A silent session's reservation stays for its successor's replay, as long as its uploads do.
 //! * A user's home and shares have one quota. Each stores a copy, and their reservations are kept under the home.
+//! * A share can also have its own limit. The same rules apply to it and to the reservations of its sessions.
 //! * While the active server's disk is full, every quota counts as zero. Reads, removals and reserved changes still work.
 
 use super::command::{ClientRequest, Modifier};
 use super::features::Feature;
 use super::files::OpenFiles;
 use super::queue::Queue;
+use super::rows::shares::{self, ShareLimit, kind};
 use super::rows::{Allowance, NamespaceRow, Rows, Transaction, namespace_key, reserved_amount};
 use super::sessions::{self, ReplyTo, Sessions};
 use super::{history, tree};
@@ -74,10 +76,10 @@ impl Quotas {
         self.state.disk_full_since
     }
 
-    /// For each resource: whether a quota or a full disk limits the namespace.
+    /// For each resource: whether a quota, a share's limit or a full disk limits the namespace.
     pub fn limited(&self, rows: &mut Rows, namespace: NamespaceId) -> PerResource<bool> {
         let quota = rows.quota(namespace);
-        PerResource::of(|of| self.is_disk_full() || quota[of].is_some())
+        PerResource::of(|of| self.is_disk_full() || quota[of].is_some() || rows.share_space(namespace, of).is_some())
     }
 
     pub fn is_disk_full(&self) -> bool {
@@ -102,7 +104,7 @@ impl Quotas {
                 if full {
                     announce_limit(txn, sessions, namespace, of)
                 } else {
-                    self.lift_limit(sessions, namespace, of)
+                    self.lift_limit(&mut txn.rows, sessions, namespace, of)
                 }
             }
             self.recall_excess(txn, sessions, namespace);
@@ -110,13 +112,18 @@ impl Quotas {
     }
 
     /// The reservations and limits against which a session's request is checked.
-    pub fn allowance(&self, sessions: &Sessions, id: SessionId) -> Allowance {
+    pub fn allowance(&self, rows: &mut Rows, sessions: &Sessions, id: SessionId) -> Allowance {
         let Some(session) = sessions.live().get(&id) else { return Allowance::default() };
         let home = quota_namespace(sessions, id, session.namespace);
         let all = self.reserved(home);
         let own = self.state.reservations.get(&home).and_then(|reservations| reservations.get(&id));
         let own = own.copied().unwrap_or_default();
-        Allowance { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
+        let is_limited = rows.share_limit(session.namespace).is_some();
+        let in_share = PerResource::of(|of| match is_limited {
+            true => total(self.holders_in(rows, sessions, session.namespace, of).into_iter()),
+            false => 0,
+        });
+        Allowance { unlimited: session.unlimited, own, all, in_share, disk_full: self.is_disk_full() }
     }
 
     /// The sum of all reservations in a namespace.
@@ -209,7 +216,8 @@ impl Quotas {
         let (is_accepted, full) = (!sessions.is_fenced(to.session), self.is_disk_full());
         let namespace = sessions.live()[&to.session].namespace;
         let row = txn.rows.quota_row(namespace);
-        let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
+        let share = txn.rows.share_space(namespace, of);
+        let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of].or(share.and(Some(u64::MAX))) };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
@@ -221,11 +229,25 @@ impl Quotas {
         let home = quota_namespace(sessions, to.session, namespace);
         // A client asks for a part only after it has waited for the others.
         let grace_ms = if part { 0 } else { RECALL_GRACE_MS };
-        let silent = self.holders(home, of).filter(|(id, _)| *id != to.session);
-        let silent = silent.filter(|(id, _)| can_overshoot && sessions.ignores_recall(txn.ctx.now, *id, of, grace_ms));
-        let silent = total(silent);
-        let blocking = others.saturating_sub(overshoot.min(silent));
-        let available = quota.saturating_sub(used).saturating_sub(blocking);
+        let now = txn.ctx.now;
+        let is_other = |(id, _): &(SessionId, u64)| *id != to.session;
+        let is_silent = |(id, _): &(SessionId, u64)| can_overshoot && sessions.ignores_recall(now, *id, of, grace_ms);
+        let mut rivals = Vec::from_iter(self.holders(home, of).filter(is_other));
+        let silent = total(rivals.iter().copied().filter(is_silent));
+        let mut blocking = others.saturating_sub(overshoot.min(silent));
+        let mut available = quota.saturating_sub(used).saturating_sub(blocking);
+        // What a session gets beyond its need may stay with it while it is silent, so it must fit the overshoot.
+        let mut unassigned = overshoot.min(quota).saturating_sub(others);
+        if let Some(share) = share {
+            let mut members = self.holders_in(&mut txn.rows, sessions, namespace, of);
+            members.retain(is_other);
+            let held = total(members.iter().copied());
+            let blocked = held - total(members.iter().copied().filter(is_silent)).min(share.max_overshoot());
+            unassigned = unassigned.min(share.max_overshoot().saturating_sub(held));
+            if share.free().saturating_sub(blocked) < available {
+                (rivals, blocking, available) = (members, blocked, share.free().saturating_sub(blocked));
+            }
+        }
 
         // The client already counts its queued changes as spent, but they still need their reservation.
         let keep = keep.saturating_add(waiting_reserved(queue, to.session, of));
@@ -240,8 +262,6 @@ impl Quotas {
         let free = available.saturating_sub(keeps);
         let may_free_up = blocking > 0
             || need > free && txn.rows.quota_group(namespace).into_iter().any(|of| open_files.has_unlinked(of));
-        // What a session gets beyond its need may stay with it while it is silent, so it must fit the overshoot.
-        let unassigned = overshoot.min(quota).saturating_sub(others);
         // Later sessions take smaller parts, so that some is left for the next.
         let parts = 2 + self.holders(home, of).filter(|(id, _)| *id != to.session).count() as u64;
         let divisible = overshoot.min(quota).saturating_sub(silent).min(quota.saturating_sub(used));
@@ -262,14 +282,14 @@ impl Quotas {
             sessions.recall_reservation(txn, to.session, of);
         }
         // The margin keeps a slowly filling quota from causing a recall at each request.
-        if need == 0 && amount < extra && keeps + amount < equal_part - equal_part / 4 {
+        if need == 0 && amount < extra && keeps + amount < equal_part - equal_part / 4 && share.is_none() {
             self.reduce_allowances(txn, sessions, home, of, equal_part);
         }
         if full && need > 0 {
             return Err(Refusal::NoSpace);
         }
         if need > free && blocking > 0 && !part {
-            for (id, _) in self.holders(home, of).filter(|(id, _)| *id != to.session) {
+            for (id, _) in rivals {
                 sessions.recall_reservation(txn, id, of);
             }
         }
@@ -300,7 +320,7 @@ impl Quotas {
         }
     }
 
-    /// Recalls the reservations if they no longer fit the quota together.
+    /// Recalls the reservations if they no longer fit the quota, or the share's limit, together.
     fn recall_excess(&self, txn: &mut Transaction, sessions: &mut Sessions, namespace: NamespaceId) {
         if !txn.ctx.has(Feature::Overshoot) || self.state.reservations.is_empty() {
             return;
@@ -309,16 +329,15 @@ impl Quotas {
         let Some(row) = txn.rows.quota_row(home) else { return };
         let current = std::mem::replace(&mut txn.ctx.namespace, home);
         for of in Resource::ALL {
+            if let Some(share) = txn.rows.share_space(namespace, of) {
+                let holders = self.holders_in(&mut txn.rows, sessions, namespace, of);
+                recall_beyond(txn, sessions, holders, of, share.free());
+            }
             let is_blocked = self.is_disk_full() || tree::is_blocked_by_history(txn, of);
             let Some(quota) = (if is_blocked { Some(0) } else { row.quota[of] }) else { continue };
             let free = quota.saturating_sub(row.used(of));
-            if self.reserved(home)[of] <= free {
-                continue;
-            }
-            let is_responsive = |(id, _): &(SessionId, u64)| !sessions.ignores_recall(txn.ctx.now, *id, of, 0);
-            let holders: Vec<_> = self.holders(home, of).filter(is_responsive).collect();
-            if total(holders.iter().copied()) > free {
-                holders.into_iter().for_each(|(id, _)| sessions.recall_reservation(txn, id, of));
+            if self.reserved(home)[of] > free {
+                recall_beyond(txn, sessions, self.holders(home, of).collect(), of, free);
             }
         }
         txn.ctx.namespace = current;
@@ -328,6 +347,42 @@ impl Quotas {
     fn holders(&self, home: NamespaceId, of: Resource) -> impl Iterator<Item = (SessionId, u64)> {
         let reservations = self.state.reservations.get(&home).into_iter().flatten();
         reservations.map(move |(id, held)| (*id, held[of])).filter(|(_, amount)| *amount > 0)
+    }
+
+    /// The [`Quotas::holders`] that are, or were, sessions in this share.
+    fn holders_in(
+        &self,
+        rows: &mut Rows,
+        sessions: &Sessions,
+        share: NamespaceId,
+        of: Resource,
+    ) -> Vec<(SessionId, u64)> {
+        let home = rows.quota_namespace(share);
+        self.holders(home, of).filter(|(id, _)| is_in_share(rows, sessions, *id, share)).collect()
+    }
+
+    pub fn set_share_limit(
+        &mut self,
+        txn: &mut Transaction,
+        sessions: &mut Sessions,
+        share: NamespaceId,
+        bytes: Option<u64>,
+    ) {
+        let Some(mut row) = txn.rows.get::<NamespaceRow>(&namespace_key(share)) else { return };
+        if row.quota.bytes.is_none() && txn.rows.share_limit(share).is_none() {
+            row.limited_since.bytes = txn.ctx.at;
+            txn.rows.put(&namespace_key(share), &row);
+        }
+        let key = shares::key(kind::LIMIT, share).done();
+        match bytes {
+            Some(bytes) => txn.rows.put(&key, &ShareLimit { bytes, earlier_bytes: row.bytes_used }),
+            None => txn.rows.delete(&key),
+        }
+        match self.limited(&mut txn.rows, share).bytes {
+            true => announce_limit(txn, sessions, share, Resource::Bytes),
+            false => sessions.set_unlimited(share, Resource::Bytes),
+        }
+        self.recall_excess(txn, sessions, share);
     }
 
     /// Applies partition 0's decision about a namespace's quota, unless a newer decision has arrived.
@@ -361,7 +416,7 @@ impl Quotas {
         for of in Resource::ALL {
             match (before[of], quota[of]) {
                 (_, None) if self.is_disk_full() => {}
-                (_, None) => self.lift_limit(sessions, namespace, of),
+                (_, None) => self.lift_limit(&mut txn.rows, sessions, namespace, of),
                 (None, Some(_)) => announce_limit(txn, sessions, namespace, of),
                 // Mounts then ask for the rest of their allowance.
                 (Some(old), Some(new)) if new > old && txn.ctx.has(Feature::Overshoot) => {
@@ -379,9 +434,14 @@ impl Quotas {
         }
     }
 
-    fn lift_limit(&mut self, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
-        sessions.set_unlimited(namespace, of);
-        if let Some(reservations) = self.state.reservations.get_mut(&namespace) {
+    fn lift_limit(&mut self, rows: &mut Rows, sessions: &mut Sessions, namespace: NamespaceId, of: Resource) {
+        if rows.share_space(namespace, of).is_none() {
+            sessions.set_unlimited(namespace, of);
+        }
+        // The sessions of a limited share still need their reservations.
+        if let Some(reservations) = self.state.reservations.get_mut(&namespace)
+            && !rows.owned_shares(namespace).into_iter().any(|share| rows.share_limit(share).is_some())
+        {
             reservations.values_mut().for_each(|held| held[of] = 0);
         }
         self.forget_empty_reservations(namespace);
@@ -416,8 +476,7 @@ impl Quotas {
     ) {
         let is_limited = self.limited(rows, share);
         for (id, reserved) in self.state.reservations.get(&from).cloned().unwrap_or_default() {
-            let is_open = sessions.live().get(&id).is_some_and(|session| session.namespace == share);
-            if is_open || sessions::user_of_ended(rows, id, share).is_some() {
+            if is_in_share(rows, sessions, id, share) {
                 self.drop_reservation(id);
                 let kept = PerResource::of(|of| if is_limited[of] { reserved[of] } else { 0 });
                 if kept != PerResource::default() {
@@ -431,6 +490,25 @@ impl Quotas {
 /// The home namespace whose quota a session in `namespace` uses.
 fn quota_namespace(sessions: &Sessions, id: SessionId, namespace: NamespaceId) -> NamespaceId {
     sessions.access().get(&id).map_or(namespace, |access| access.quota_namespace)
+}
+
+fn is_in_share(rows: &mut Rows, sessions: &Sessions, id: SessionId, share: NamespaceId) -> bool {
+    let is_open = sessions.live().get(&id).is_some_and(|session| session.namespace == share);
+    is_open || sessions::user_of_ended(rows, id, share).is_some()
+}
+
+/// Recalls the reservations of the responsive `holders`, if together they exceed `free`.
+fn recall_beyond(
+    txn: &mut Transaction,
+    sessions: &mut Sessions,
+    mut holders: Vec<(SessionId, u64)>,
+    of: Resource,
+    free: u64,
+) {
+    holders.retain(|(id, _)| !sessions.ignores_recall(txn.ctx.now, *id, of, 0));
+    if total(holders.iter().copied()) > free {
+        holders.into_iter().for_each(|(id, _)| sessions.recall_reservation(txn, id, of));
+    }
 }
 
 fn total(holders: impl Iterator<Item = (SessionId, u64)>) -> u64 {

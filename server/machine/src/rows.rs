@@ -18,14 +18,13 @@ pub use path::find_path;
 pub use schema::is_content_row;
 pub(super) use schema::{
     AuthorId, Begin, DirentRow, ExtentRow, INODES_SKIPPED_PER_EPOCH, InodeRow, Key, NamespaceRow, Timeline, ValueRow,
-    Writer, bytes_total, chunk_key, content_key, covering_lease, decode, dirent_key, encode, extent_key, freed_key,
-    freed_prefix, inode_key, link_key, namespace_key, next_position, prefix_end, table, timeline_key, try_decode,
-    xattr_key,
+    Writer, bytes_total, chunk_key, content_key, decode, dirent_key, encode, extent_key, freed_key, freed_prefix,
+    inode_key, link_key, namespace_key, next_position, prefix_end, table, timeline_key, try_decode, xattr_key,
 };
 pub use schema::{STATE_CONTENT_BYTES, content, counted_chunk, is_referenced};
 pub(super) use shared::Shared;
 pub(super) use shares::{HISTORY_QUOTA_MULTIPLE, OwnerSettings, Transferred};
-pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
+pub use shares::{HistoryLimit, OwnerCopy, PolicyChange, ShareRow};
 pub(super) use transaction::{Allowance, ReplayContext, RequestContext, Results, Transaction, reserved_amount};
 pub(super) use usage::note_use;
 pub use usage::{StoredUsage, add_usage, file_count, home_usage};
@@ -78,6 +77,13 @@ impl Rows<'_> {
         self.digest.update(&(key.len() as u32).to_le_bytes());
         self.digest.update(key);
         self.kv.delete(key);
+    }
+
+    /// Leaves the state hash alone if there is no such row, as in the logs of versions that never wrote it.
+    pub fn delete_if_present(&mut self, key: &[u8]) {
+        if self.kv.get(key).is_some() {
+            self.delete(key);
+        }
     }
 
     pub fn scan(&mut self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {

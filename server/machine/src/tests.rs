@@ -35,7 +35,7 @@ mod view;
 use super::effect::{Applied, Effect};
 use super::kv::MemoryKv;
 use super::sessions::LEASE_MS;
-use super::{Machine, seal_ticket};
+use super::{MACHINE_VERSION, Machine, seal_ticket};
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
@@ -99,8 +99,13 @@ struct Client {
 }
 
 impl World {
-    /// A machine in epoch 1, whose server has sent its first tick.
+    /// A machine of the current version in epoch 1, whose server has sent its first tick.
     fn new() -> World {
+        World::at_version(MACHINE_VERSION)
+    }
+
+    /// For the rules by which old logs are replayed.
+    fn at_version(version: u32) -> World {
         let secrets = Arc::new(ClusterKey::generate());
         let mut world = World {
             machine: Machine::new(PARTITION, secrets.clone()),
@@ -114,8 +119,20 @@ impl World {
             server_number: 0,
         };
         world.begin_epoch(1);
+        if version > 1 {
+            world.upgrade_to(version);
+        }
         world.tick(0);
         world
+    }
+
+    fn upgrade(&mut self) {
+        self.upgrade_to(MACHINE_VERSION);
+    }
+
+    fn upgrade_to(&mut self, version: u32) {
+        assert!(self.machine.version() < version, "start the test at an earlier version");
+        self.server_record(ServerRecord::Version { version });
     }
 
     fn begin_epoch(&mut self, epoch: u32) -> Vec<Effect> {
@@ -126,7 +143,15 @@ impl World {
     /// Switches to a new server run, and returns its record that starts the epoch.
     fn epoch_record(&mut self, epoch: u32, from: Option<[u8; 32]>, volatile: bool) -> ServerRecord {
         (self.epoch, self.run, self.server_number) = (Epoch(epoch), RunId([epoch as u8; 16]), 0);
-        ServerRecord::Epoch { server: self.server, supports: 1, append_time: true, volatile, from, uploads_lost: false }
+        ServerRecord::Epoch {
+            server: self.server,
+            supports: 1,
+            append_time: true,
+            volatile,
+            from,
+            uploads_lost: false,
+            is_restore: false,
+        }
     }
 
     fn apply(&mut self, record: &Bytes) -> Applied {
@@ -320,6 +345,11 @@ impl World {
         assert_eq!(restored.dump(), dump);
         self.machine = restored;
     }
+}
+
+/// The first inode number that the session which opened as number `index` draws. Each reserves two ranges of 1,024.
+fn first_ino_of_session(index: usize) -> Ino {
+    Ino::new(NAMESPACE, 2 + 2048 * index as u64)
 }
 
 fn to_server() -> Context {

@@ -7,6 +7,7 @@ mod accessed;
 mod acl;
 mod copies;
 mod delete;
+mod folders;
 mod initial_content;
 mod inode_ranges;
 mod modifiers;
@@ -22,6 +23,8 @@ mod write;
 mod xattr_quota;
 
 pub(super) use delete::delete_name;
+pub use folders::{folder, share_root};
+pub(super) use folders::{forget_folder, forget_folders};
 pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges};
 pub(super) use modifiers::{check_precondition, upload_with};
 pub(super) use orphans::{free_orphans, namespace_has_orphans};

@@ -1,6 +1,6 @@
 //! Splits an account list into its `name:password` rows.
 
-use proto::text::password_warning;
+use kfs_base::text::password_warning;
 
 pub(crate) const MAX_BYTES: u64 = 16 << 20;
 

@@ -1,8 +1,8 @@
 //! Lists and revokes a user's devices.
 
 use super::{Admin, AdminError, CONFLICT_TRIES, QUERY_RETRY_DELAY};
-use anyhow::{bail, ensure};
-use kfs_machine::{AccountRecord, AccountResult, Feature};
+use anyhow::bail;
+use kfs_machine::{AccountRecord, AccountResult, MIN_SERVED_VERSION};
 use proto::Position;
 use proto::message::{
     self, AccountRefusal, AccountRequest, AccountResponse, AdminOutcome, CredentialChange, Device, DeviceAction,
@@ -18,7 +18,6 @@ const LEASE: Duration = Duration::from_secs(10);
 impl Admin {
     /// A user's devices, and the position of the user's last change.
     pub(crate) async fn devices(&mut self, user: &UserName) -> anyhow::Result<(Vec<Device>, Position)> {
-        self.require_version(Feature::Accounts).await?;
         match self.account(user, AccountRequest::Devices).await?? {
             AccountResponse::Devices { devices, seen } => Ok((devices, seen)),
             _ => bail!(AdminError::WrongAnswer { tried: "list the devices".into() }),
@@ -40,7 +39,6 @@ impl Admin {
     }
 
     pub(crate) async fn device_actions(&mut self, user: &UserName, name: &str) -> anyhow::Result<Vec<DeviceAction>> {
-        self.require_version(Feature::DeviceActions).await?;
         let (mut all, mut wanted) = (Vec::new(), Some(0));
         while let Some(page) = wanted {
             let request = AccountRequest::DeviceActions { device: name.to_owned(), page };
@@ -60,28 +58,15 @@ impl Admin {
         self.repeat(0, &record, change, done).await
     }
 
-    pub(super) async fn require_version(&mut self, feature: Feature) -> anyhow::Result<()> {
-        let needed = feature.since();
-        ensure!(
-            self.has_version(feature).await?,
-            "this needs machine version {needed}; upgrade all servers and run them without --machine-version"
-        );
-        Ok(())
-    }
-
-    pub(super) async fn has_version(&mut self, feature: Feature) -> Result<bool, AdminError> {
-        let state = self.query("read the cluster's version", message::Admin::State).await?;
-        Ok(matches!(state, AdminOutcome::State { version, .. } if feature.is_in(version)))
-    }
-
     /// Appends an idempotent record until `done` accepts a reply.
-    pub(super) async fn repeat<R: serde::de::DeserializeOwned, T>(
+    pub(super) async fn repeat<R: serde::de::DeserializeOwned + Send, T>(
         &mut self,
         partition: u32,
         record: &AccountRecord,
         change: bool,
         done: impl Fn(R) -> Option<T>,
     ) -> Result<T, AdminError> {
+        self.check_version().await?;
         let waited = self.timeout + LEASE;
         let (deadline, mut attempts) = (Instant::now() + waited, Vec::new());
         while Instant::now() < deadline {
@@ -92,5 +77,21 @@ impl Admin {
             }
         }
         Err(AdminError::NoServer { waited, change })
+    }
+
+    /// An [`AccountRecord`] that the log's version cannot decode would stop every server that replays it.
+    async fn check_version(&mut self) -> Result<(), AdminError> {
+        if self.has_checked_version {
+            return Ok(());
+        }
+        let tried = "read the cluster's version";
+        let AdminOutcome::State { version, .. } = self.query(tried, message::Admin::State).await? else {
+            return Err(AdminError::WrongAnswer { tried: tried.into() });
+        };
+        if version < MIN_SERVED_VERSION {
+            return Err(AdminError::OldServers { version });
+        }
+        self.has_checked_version = true;
+        Ok(())
     }
 }

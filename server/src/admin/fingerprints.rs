@@ -4,7 +4,7 @@
 //! is usually offline when a user is added, so a command reads and extends every file that it has.
 
 use anyhow::{Context, Result, bail, ensure};
-use proto::errln;
+use kfs_base::errln;
 use proto::keys::NamespaceKey;
 use proto::message::{UserKey, UserName};
 use std::fmt;
@@ -122,7 +122,7 @@ impl Fingerprints {
     fn read(&self) -> Result<Vec<Line>> {
         let mut lines = Vec::new();
         for path in &self.files {
-            let read = |file: File| file.lock_shared().and_then(|()| proto::text::read(&file, MAX_FILE_BYTES));
+            let read = |file: File| file.lock_shared().and_then(|()| kfs_base::text::read(&file, MAX_FILE_BYTES));
             let text = match File::open(path).and_then(read) {
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
                 text => text.with_context(|| format!("cannot read {path:?}"))?,

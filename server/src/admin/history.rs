@@ -1,7 +1,7 @@
 //! Shows and changes the limit and the protection of a user's history.
 
 use super::Admin;
-use kfs_machine::{AccountRecord, Feature, PolicyChange};
+use kfs_machine::{AccountRecord, PolicyChange};
 use proto::message::{HistoryUsage, UserName};
 
 impl Admin {
@@ -13,7 +13,6 @@ impl Admin {
 
     /// Changes a user's history policy, and returns the usage once the change is on the active server's disk.
     pub(crate) async fn user_history(&mut self, user: &UserName, change: PolicyChange) -> anyhow::Result<HistoryUsage> {
-        self.require_version(Feature::HistoryPolicy).await?;
         // This also opens the client's server run in the user's partition.
         let (info, _) = self.usage(user).await?;
         let (replies_partition, home) = (self.replies_partition, info.namespace);

@@ -4,8 +4,7 @@
 //! forgotten users whose files survive. The new epoch ends those users' sessions, so an unused namespace stays unused.
 
 use super::{Admin, AdminError};
-use kfs_machine::Feature;
-use proto::message::{self, AdminOutcome, Refusal};
+use proto::message::{self, AdminOutcome};
 use proto::{Epoch, NamespaceId};
 
 /// After finding a used namespace, the search checks at least this many per step.
@@ -14,8 +13,7 @@ const LOOKAHEAD: u32 = 1024;
 impl Admin {
     /// The first of `count` consecutive unused namespaces. `tried` names the operation in errors.
     pub(super) async fn unused_namespaces(&mut self, tried: &str, count: usize) -> Result<NamespaceId, AdminError> {
-        let AdminOutcome::State { next_namespace, version, .. } = self.query(tried, message::Admin::State).await?
-        else {
+        let AdminOutcome::State { next_namespace, .. } = self.query(tried, message::Admin::State).await? else {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         if self.own.epoch(0) == Epoch(1) {
@@ -26,10 +24,6 @@ impl Admin {
         while let Some(used) = self.last_used(first, span).await? {
             first = NamespaceId(used.0 + 1);
             span = span.max(LOOKAHEAD);
-        }
-        if first != next_namespace && !Feature::NamespaceGaps.is_in(version) {
-            let tried = format!("{tried} until all servers are upgraded (the next namespaces belong to lost users)");
-            return Err(AdminError::Refused { tried, reason: Refusal::Exists });
         }
         Ok(first)
     }

@@ -4,8 +4,8 @@
 //! queried.
 
 use super::{Admin, AdminError};
-use crate::health::explain;
-use kfs_machine::{AccountRecord, Conditions, Feature, Problem};
+use crate::state::health::explain;
+use kfs_machine::{AccountRecord, Conditions, Problem};
 use proto::ServerId;
 use proto::log::{Log, Topic};
 use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerRecord};
@@ -124,27 +124,29 @@ impl Admin {
         log: &dyn Log,
     ) -> Result<(Status, Vec<ServerWarning>), AdminError> {
         let (status, mut warnings) = (self.status(log).await?, Vec::new());
-        if Feature::ServerConditions.is_in(status.version) {
-            let record = AccountRecord::Conditions { replies_partition: self.replies_partition, report: None };
-            for (server, condition) in self.repeat(0, &record, false, Some::<Conditions>).await? {
-                for problem in condition.problems() {
-                    let (description, fix) = explain(problem);
-                    let is_severe = matches!(problem, Problem::Damaged | Problem::DiskHangs | Problem::OtherKey);
-                    let message = format!("server {server} {description}");
-                    warnings.push(ServerWarning { server: server.to_string(), message, fix, is_severe });
-                }
-                let server = server.to_string();
-                let is_active = status.servers.iter().any(|it| it.server == server && it.role == Role::Answering);
-                if is_active && condition.has(Problem::Damaged) && Feature::DamageReports.is_in(status.version) {
-                    for file in self.damaged_files().await? {
-                        let fix = "write it again from a backup, or delete it";
-                        warnings.push(ServerWarning {
-                            server: server.clone(),
-                            message: file.to_string(),
-                            fix,
-                            is_severe: true,
-                        });
-                    }
+        if status.version < kfs_machine::MIN_SERVED_VERSION {
+            // The list of servers shows which of them need the upgrade.
+            return Ok((status, warnings));
+        }
+        let record = AccountRecord::Conditions { replies_partition: self.replies_partition, report: None };
+        for (server, condition) in self.repeat(0, &record, false, Some::<Conditions>).await? {
+            for problem in condition.problems() {
+                let (description, fix) = explain(problem);
+                let is_severe = matches!(problem, Problem::Damaged | Problem::DiskHangs | Problem::OtherKey);
+                let message = format!("server {server} {description}");
+                warnings.push(ServerWarning { server: server.to_string(), message, fix, is_severe });
+            }
+            let server = server.to_string();
+            let is_active = status.servers.iter().any(|it| it.server == server && it.role == Role::Answering);
+            if is_active && condition.has(Problem::Damaged) {
+                for file in self.damaged_files().await? {
+                    let fix = "write it again from a backup, or delete it";
+                    warnings.push(ServerWarning {
+                        server: server.clone(),
+                        message: file.to_string(),
+                        fix,
+                        is_severe: true,
+                    });
                 }
             }
         }

@@ -3,15 +3,14 @@
 use super::fingerprints::{Fingerprints, Holder, is_confirmed};
 use super::{Admin, AdminError, CONFLICT_TRIES};
 use anyhow::{Context, Result, bail, ensure};
-use kfs_machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
+use kfs_machine::{AccountRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
-use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserKey, UserName};
+use proto::message::{AccountRefusal, HandoverProof, ShareHandover, UserKey, UserName};
 
 impl Admin {
     /// Lists all shares, sorted by path.
     pub(crate) async fn shares(&mut self) -> Result<Vec<ShareSummary>> {
-        self.require_version(Feature::ShareTransfers).await?;
         let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
         while let Some(after) = cursor {
             let ShareResponse::List { shares, next } = self.share_request(ShareRequest::List { after }).await?? else {
@@ -24,14 +23,11 @@ impl Admin {
         Ok(all)
     }
 
-    /// The shares that a user owns, or `None` before machine version 3.
-    pub(crate) async fn shares_of(&mut self, user: &UserName) -> Result<Option<Vec<ShareSummary>>> {
-        if !self.has_version(Feature::ShareTransfers).await? {
-            return Ok(None);
-        }
+    /// The shares that a user owns.
+    pub(crate) async fn shares_of(&mut self, user: &UserName) -> Result<Vec<ShareSummary>> {
         let mut shares = self.shares().await?;
         shares.retain(|share| share.owner == *user && !share.is_owner_removed);
-        Ok(Some(shares))
+        Ok(shares)
     }
 
     /// Transfers a share, and waits until that is on the active server's disk. A transfer to the current owner renews
@@ -102,8 +98,8 @@ impl Admin {
             let secret = secret(&keys, recovery, &self.fingerprints)?;
             let (home, ..) = self.home_key("read the new owner's key", to, recovery).await?;
             let previous = check(&self.fingerprints, &keys, &secret)?;
-            let mut transfer = ShareTransfer::new(&secret, &keys.share, &keys.to, previous.as_ref())?;
-            transfer.to.proof = Some(TransferProof::by_administrator(&keys.share, &secret, &home));
+            let mut transfer = ShareHandover::new(&secret, &keys.share, &keys.to, previous.as_ref())?;
+            transfer.to.proof = Some(HandoverProof::by_administrator(&keys.share, &secret, &home));
             match self.share_request(ShareRequest::Transfer(Box::new(transfer))).await? {
                 Err(AccountRefusal::Conflict) => {}
                 result => return Ok(result.map(|_| Some(secret.fingerprint()))?),

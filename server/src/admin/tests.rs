@@ -2,8 +2,9 @@
 
 use super::users::UserSpec;
 use super::*;
+use crate::ServerConfig;
+use crate::storage::data;
 use crate::testing::{CheckedDir, TestServer};
-use crate::{ServerConfig, data};
 use bytes::Bytes;
 use kfs_machine::{AccountRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use proto::frame::Header;
@@ -11,7 +12,7 @@ use proto::keys::{KeyPair, NamespaceKey};
 use proto::log::Layout;
 use proto::log::altered::Altered;
 use proto::log::memory::MemoryLog;
-use proto::message::{SealedNamespaceKey, ShareInfo, ShareTransfer, UserInfo, UserKey, UserName};
+use proto::message::{SealedNamespaceKey, ShareHandover, ShareInfo, UserInfo, UserKey, UserName};
 use proto::seal::{Head, seal};
 use proto::{Name, NamespaceId};
 use std::sync::Mutex;
@@ -26,7 +27,7 @@ struct Lies {
     home: Option<(NamespaceId, Vec<SealedNamespaceKey>)>,
     /// The next reply about a share's keys.
     keys: Option<TransferKeys>,
-    transfers: Vec<ShareTransfer>,
+    transfers: Vec<ShareHandover>,
     requests: Vec<Frame>,
 }
 
@@ -80,7 +81,7 @@ impl Fixture {
     }
 
     /// Resets Bob's password. Returns the transfers that the server has received.
-    async fn renew(&mut self, lie: impl FnOnce(&mut TransferKeys)) -> Vec<ShareTransfer> {
+    async fn renew(&mut self, lie: impl FnOnce(&mut TransferKeys)) -> Vec<ShareHandover> {
         let pair = self.reset("bob").await.unwrap();
         let mut keys = self.keys("bob").await;
         let true_keys = self.keys("bob").await;
@@ -93,7 +94,7 @@ impl Fixture {
     }
 
     /// Transfers Eve's share to Bob. Returns the transfers that the server has received.
-    async fn transfer(&mut self, confirmed: &[String], lie: impl FnOnce(&mut TransferKeys)) -> Vec<ShareTransfer> {
+    async fn transfer(&mut self, confirmed: &[String], lie: impl FnOnce(&mut TransferKeys)) -> Vec<ShareHandover> {
         let mut keys = self.keys("eve").await;
         lie(&mut keys);
         self.lies.lock().unwrap().keys = Some(keys);

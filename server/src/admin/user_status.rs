@@ -2,7 +2,7 @@
 
 use super::{Admin, AdminError, CONFLICT_TRIES};
 use anyhow::{Result, bail};
-use kfs_machine::{AccountRecord, Feature, Memberships, StatusRequest, StatusResponse, StatusResult};
+use kfs_machine::{AccountRecord, Memberships, StatusRequest, StatusResponse, StatusResult};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, UserInfo, UserName};
 use std::collections::BTreeSet;
@@ -12,7 +12,6 @@ const USERS_PER_REQUEST: usize = 1000;
 impl Admin {
     /// Disables or enables a user. Returns once the change is on disk and a disabled user's sessions have ended.
     pub(crate) async fn set_disabled(&mut self, user: &UserName, is_disabled: bool) -> Result<()> {
-        self.require_version(Feature::UserStatus).await?;
         for _ in 0..CONFLICT_TRIES {
             let (_, seen) = self.devices(user).await?;
             match self.user_status(StatusRequest::Set { user: user.clone(), seen, is_disabled }).await? {
@@ -26,9 +25,6 @@ impl Admin {
     /// The home namespaces of the disabled ones among `users`.
     pub(crate) async fn disabled(&mut self, users: &[UserInfo]) -> Result<BTreeSet<NamespaceId>> {
         let mut disabled = BTreeSet::new();
-        if !self.has_version(Feature::UserStatus).await? {
-            return Ok(disabled);
-        }
         for users in users.chunks(USERS_PER_REQUEST) {
             let among = users.iter().map(|user| user.namespace).collect();
             match self.user_status(StatusRequest::Disabled { among }).await?? {
@@ -40,7 +36,6 @@ impl Admin {
     }
 
     pub(crate) async fn memberships(&mut self, user: &UserName) -> Result<Memberships> {
-        self.require_version(Feature::UserStatus).await?;
         match self.user_status(StatusRequest::Memberships { user: user.clone() }).await?? {
             StatusResponse::Memberships(memberships) => Ok(memberships),
             _ => bail!(AdminError::WrongAnswer { tried: format!("list the shares of {user}") }),

@@ -156,7 +156,7 @@ impl Admin {
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
     }
 
-    /// Removes a user's account. The active server frees the user's data later, if the cluster's version supports that.
+    /// Removes a user's account. The active server frees the user's data later.
     pub async fn user_remove(&mut self, name: &UserName) -> Result<(), AdminError> {
         let removed = self.change(message::Admin::UserRemove { user: name.clone() }).await?;
         let refused = |reason| AdminError::Refused { tried: format!("remove the user {name}"), reason };

@@ -5,8 +5,8 @@
 
 use super::manifest::{self, Entry, Manifest};
 use super::progress::Progress;
-use crate::data::Identity;
-use crate::packs::{INDEX_FILE, pack_number};
+use crate::storage::data::Identity;
+use crate::storage::packs::{INDEX_FILE, pack_number};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs::{self, File};

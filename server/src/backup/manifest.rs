@@ -3,10 +3,10 @@
 use super::INCOMPLETE;
 use super::base::Verified;
 use super::progress::Progress;
-use crate::packs::{INDEX_FILE, pack_number};
+use crate::storage::packs::{INDEX_FILE, pack_number};
 use anyhow::{Context, Result, bail, ensure};
-use chrono::{DateTime, SecondsFormat, Utc};
-use proto::small_file::{self, Survives};
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -59,7 +59,7 @@ impl Manifest {
         run: u64,
         progress: &Progress,
     ) -> Result<Manifest> {
-        let time = DateTime::<Utc>::from(time).to_rfc3339_opts(SecondsFormat::Secs, true);
+        let time = format!("{:.0}", jiff::Timestamp::try_from(time)?);
         let files = list(dir).with_context(|| format!("cannot list {dir:?}"))?;
         let mut manifest = Manifest { format: FORMAT, time, damage, files, run, checksum: String::new() };
         progress.start("writing the manifest", Some(manifest.bytes()));

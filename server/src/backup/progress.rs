@@ -1,7 +1,7 @@
 //! Shows progress on stderr: a bar on a terminal, and otherwise an occasional line.
 
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
-use proto::errln;
+use kfs_base::errln;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 

@@ -4,13 +4,13 @@
 //! during the copy. Applying the log up to its present end resolves all three.
 
 use super::progress::Progress;
-use crate::data::DataDir;
-use crate::disk::Disk;
-use crate::ingest;
-use crate::packs::Packs;
-use crate::partition::Partition;
-use crate::query::Peers;
-use crate::store::PartitionStore;
+use crate::services::ingest;
+use crate::state::partition::Partition;
+use crate::state::query::Peers;
+use crate::storage::data::DataDir;
+use crate::storage::disk::Disk;
+use crate::storage::packs::Packs;
+use crate::storage::store::PartitionStore;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_machine::Machine;
 use kfs_machine::effect::Effect;

@@ -4,9 +4,10 @@
 
 use super::manifest::{Entry, Manifest};
 use super::progress::Progress;
-use crate::data;
-use crate::disk::shared::TargetDisk;
-use crate::s3::{self, Bucket, Location};
+use crate::storage::data;
+use crate::storage::disk::shared::TargetDisk;
+use crate::storage::s3;
+use crate::storage::s3::{Bucket, Location};
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
 use proto::ServerId;

@@ -5,9 +5,10 @@
 use super::base::Base;
 use super::manifest::{self, Manifest};
 use super::{TIME_IN_NAMES, remove_working_files};
-use crate::data::Identity;
+use crate::storage::data::Identity;
 use anyhow::{Context, Result, ensure};
-use chrono::{DateTime, NaiveDateTime, TimeDelta};
+use jiff::civil::DateTime;
+use jiff::{SignedDuration, Timestamp};
 use std::fs::{self, DirBuilder, File};
 use std::io::ErrorKind;
 use std::num::NonZeroUsize;
@@ -76,13 +77,13 @@ impl Series {
 
     /// Gives the finished backup its name.
     pub fn publish(&self, manifest: &Manifest) -> Result<PathBuf> {
-        let mut time = DateTime::parse_from_rfc3339(&manifest.time)?;
+        let mut time: Timestamp = manifest.time.parse()?;
         loop {
-            let path = self.dir.join(time.format(TIME_IN_NAMES).to_string());
+            let path = self.dir.join(time.strftime(TIME_IN_NAMES).to_string());
             if !path.exists() {
                 return self.rename(&self.incomplete(), &path).map(|()| path);
             }
-            time += TimeDelta::seconds(1);
+            time += SignedDuration::from_secs(1);
         }
     }
 
@@ -137,7 +138,7 @@ impl Series {
 }
 
 fn is_dated(path: &Path) -> bool {
-    NaiveDateTime::parse_from_str(&path.file_name().unwrap_or_default().to_string_lossy(), TIME_IN_NAMES).is_ok()
+    DateTime::strptime(TIME_IN_NAMES, path.file_name().unwrap_or_default().as_encoded_bytes()).is_ok()
 }
 
 #[cfg(test)]
@@ -145,7 +146,7 @@ mod tests {
     use super::*;
     use crate::backup::base::Verified;
     use crate::backup::progress::Progress;
-    use crate::data;
+    use crate::storage::data;
     use std::time::{Duration, UNIX_EPOCH};
 
     #[test]

@@ -1,7 +1,7 @@
 //! Chooses a new user's default uid and gid from the local account of the same name, and warns of similar names.
 
 use crate::admin::Admin;
-use proto::errln;
+use kfs_base::errln;
 use proto::message::UserName;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};

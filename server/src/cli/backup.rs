@@ -1,6 +1,7 @@
 //! `kfs-server backup` and `restore`, and the first start of a restored server.
 
 use super::{Cluster, Setting, start, topics};
+use crate::NewLog;
 use crate::backup::Backup;
 use crate::backup::base::Base;
 use crate::backup::manifest::Manifest;
@@ -8,19 +9,21 @@ use crate::backup::nesting::ensure_outside;
 use crate::backup::progress::Progress;
 use crate::backup::restore::Restore;
 use crate::backup::series::{self, Series};
-use crate::disk::shared::{TargetDisk, WouldRunLow, note_backup};
 use crate::restore_points::restore::{Catalog, Point};
 use crate::run::restored::has_had_server;
-use crate::s3::{BucketUrl, Environment, Location};
-use crate::{NewLog, data};
+use crate::storage::data;
+use crate::storage::disk::shared::{TargetDisk, WouldRunLow, note_backup};
+use crate::storage::s3::{BucketUrl, Environment, Location};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::HumanBytes;
-use proto::consent::{self, ADD_YES};
+use kfs_base::consent;
+use kfs_base::consent::ADD_YES;
+use kfs_base::escape::quoted;
+use kfs_base::print::escape_controls;
+use kfs_base::{errln, outln};
+use kfs_kafka::KafkaLog;
 use proto::keys::KeyPair;
 use proto::log::Topic;
-use proto::log::kafka::KafkaLog;
-use proto::print::escape_controls;
-use proto::{errln, outln};
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -236,13 +239,14 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<()> {
     let (size, time) = result.with_context(|| format!("cannot restore {:?}", args.src))?;
     let Some(data) = &args.data else { return Ok(outln!("the backup of {time} is intact: {size}")?) };
     errln!(
-        "kfs-server: warning: revocations after {time} are undone. Removed or disabled users, revoked devices, former share \
-         members and old passwords work again, and shares are no longer transferred or deleted; repeat those changes, \
-         transfers first. If the cluster key was replaced since, the old one is back: run `kfs-server rekey`"
+        "kfs-server: warning: revocations after {time} are undone. Removed or disabled users, revoked devices and old \
+         passwords work again, and shares are no longer transferred or deleted; repeat those changes, transfers first. \
+         Members of shares have no access until each owner runs `kfs share --confirm`. If the cluster key was replaced \
+         since, the old one is back: run `kfs-server rekey`"
     );
     outln!("restored {size} as of {time} to {data:?}")?;
     outln!("next: stop the old servers and mounts; then, on empty topics or with a new --prefix:")?;
-    Ok(outln!("  kfs-server run --data {}\n{}", shell_word(data), super::BROKERS_HINT)?)
+    Ok(outln!("  kfs-server run --data {}\n{}", quoted(data), super::BROKERS_HINT)?)
 }
 
 /// Starts the epoch that a restored server needs. Topics that a server has used need the operator's decision.
@@ -263,7 +267,7 @@ pub(super) fn begin_epoch_if_restored(setting: &Setting, machine_version: u32) -
          --prefix. To reuse this cluster's topics, stop all servers and run `kfs-server epoch --anyway --from {}`. To \
          join running servers, run `kfs-server bootstrap`",
         setting.kafka.topic_name(Topic::Requests),
-        shell_word(&setting.data)
+        quoted(&setting.data)
     );
     tracing::info!("starting a new epoch from the restored backup");
     let server = start(setting, NewLog::NewEpochAnyway, machine_version)?;
@@ -335,10 +339,6 @@ async fn until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
         _ = terminate.recv() => bail!("terminated"),
         _ = interrupt.recv() => bail!("interrupted"),
     }
-}
-
-pub(super) fn shell_word(path: &Path) -> String {
-    format!("'{}'", escape_controls(&path.to_string_lossy()).replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

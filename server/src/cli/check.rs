@@ -2,14 +2,15 @@
 
 mod unreadable;
 
-use crate::check::Report;
-use crate::data::DataDir;
-use crate::disk::Disk;
-use crate::packs::{self, LeftoverPack};
-use crate::unreadable::UnreadableFile;
+use crate::state::check::Report;
+use crate::storage::data::DataDir;
+use crate::storage::disk::Disk;
+use crate::storage::packs;
+use crate::storage::packs::LeftoverPack;
+use crate::storage::unreadable::UnreadableFile;
 use anyhow::bail;
-use proto::config::{Config, Options, ServerOptions};
-use proto::outln;
+use kfs_base::outln;
+use kfs_config::{Config, Options, ServerOptions};
 use std::path::PathBuf;
 use unreadable::unreadable_files;
 
@@ -58,7 +59,7 @@ struct Json<'a> {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let (data, key_file) = args.directory.resolve()?;
-    let report = crate::check::check(&data, key_file.as_deref(), &Disk::default())?;
+    let report = crate::state::check::check(&data, key_file.as_deref(), &Disk::default())?;
     let unreadable = unreadable_files(&data, key_file.as_deref(), &Disk::default(), &report)?;
     let leftovers = {
         let data = DataDir::open(&data, key_file.as_deref())?;

@@ -2,14 +2,14 @@
 
 use super::check::Directory;
 use super::quota::format_bytes;
-use crate::data::{DataDir, salvage};
-use crate::disk::metadata::MetadataDisk;
-use crate::disk::shared::TargetDisk;
-use crate::disk::{Disk, allocated_bytes};
-use crate::packs::INDEX_FILE;
-use crate::store::PartitionStore;
+use crate::storage::data::{DataDir, salvage};
+use crate::storage::disk::metadata::MetadataDisk;
+use crate::storage::disk::shared::TargetDisk;
+use crate::storage::disk::{Disk, allocated_bytes};
+use crate::storage::packs::INDEX_FILE;
+use crate::storage::store::PartitionStore;
 use anyhow::{Context, Result};
-use proto::outln;
+use kfs_base::outln;
 
 const CACHE_BYTES: usize = 128 << 20;
 

@@ -4,8 +4,8 @@ mod actions;
 
 use super::{Cluster, connected};
 use anyhow::{Context, ensure};
+use kfs_base::outln;
 use proto::message::{Device, DeviceAction, UserName};
-use proto::outln;
 
 /// `revoke` is a positional argument, so that connection flags may come before or after it.
 #[derive(clap::Args)]
@@ -25,7 +25,7 @@ impl DeviceArgs {
     pub fn print_actions(user: &UserName, listed: anyhow::Result<Vec<DeviceAction>>) -> anyhow::Result<()> {
         match listed {
             Ok(listed) => actions::lines(user, listed).iter().try_for_each(|line| outln!("{line}"))?,
-            Err(error) => proto::errln!("warning: cannot list what the device did: {error:#}; {}", actions::CHECK),
+            Err(error) => kfs_base::errln!("warning: cannot list what the device did: {error:#}; {}", actions::CHECK),
         }
         Ok(())
     }
@@ -33,8 +33,8 @@ impl DeviceArgs {
     /// `current` is the device that runs the command.
     pub fn print(&self, devices: &[Device], current: Option<&str>) -> anyhow::Result<()> {
         let rows = devices.iter().map(|device| {
-            let time = device.last_login.and_then(|time| chrono::DateTime::from_timestamp(time.secs, 0));
-            let time = time.map(|time| time.format("%Y-%m-%dT%H:%M:%SZ").to_string());
+            let time = device.last_login.and_then(|time| jiff::Timestamp::from_second(time.secs).ok());
+            let time = time.map(|time| time.to_string());
             (device.name.as_str(), time, current == Some(device.name.as_str()))
         });
         if self.json {

@@ -3,11 +3,12 @@
 use super::{Cluster, connected, quota};
 use anyhow::Context;
 use indicatif::BinaryBytes;
+use kfs_base::consent;
+use kfs_base::consent::ADD_YES;
+use kfs_base::outln;
+use kfs_config::parse_size;
 use kfs_machine::{HistoryLimit, PolicyChange};
-use proto::config::parse_size;
-use proto::consent::{self, ADD_YES};
 use proto::message::{HistoryPressure, HistoryUsage, UserName};
-use proto::outln;
 use std::time::Duration;
 
 #[derive(clap::Args)]

@@ -1,12 +1,14 @@
 //! `kfs-server user invite`, and the advice that follows a new user.
 
-use super::{Cluster, backup, connected};
+use super::{Cluster, connected};
 use anyhow::{bail, ensure};
-use proto::config::exposes_secret;
-use proto::config::invitation::Invitation;
-use proto::errln;
+use kfs_base::errln;
+use kfs_base::escape::quoted;
+use kfs_config::exposes_secret;
+use kfs_config::invitation::Invitation;
+use kfs_kafka::KafkaSettings;
+use kfs_kafka::admin::doctor;
 use proto::log::LogError;
-use proto::log::kafka::{KafkaSettings, doctor};
 use proto::message::UserName;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -62,7 +64,7 @@ pub fn random_password() -> Zeroizing<Vec<u8>> {
 
 pub fn print_next_step(name: &UserName, invitation: Option<&Path>, kafka: &KafkaSettings) {
     if let Some(file) = invitation {
-        let copy = shell_word(&file.file_name().unwrap_or_default().to_string_lossy());
+        let copy = quoted(file.file_name().unwrap_or_default());
         return errln!("send {} to {name} privately; next, on the user's machine: kfs login {copy}", file.display());
     }
     errln!("next, on the user's machine: {}", login_command(name, kafka));
@@ -74,14 +76,9 @@ pub fn print_next_step(name: &UserName, invitation: Option<&Path>, kafka: &Kafka
 }
 
 fn login_command(name: &UserName, kafka: &KafkaSettings) -> String {
-    let address = shell_word(&format!("{name}@{}", kafka.brokers.replace(' ', "")));
+    let address = quoted(format!("{name}@{}", kafka.brokers.replace(' ', "")));
     match kafka.prefix.as_str() {
         "kfs" => format!("kfs login {address}"),
         prefix => format!("kfs login {address} --prefix={prefix}"),
     }
-}
-
-fn shell_word(text: &str) -> String {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "@:,._-".contains(c));
-    if is_plain { text.to_owned() } else { backup::shell_word(Path::new(text)) }
 }

@@ -1,8 +1,8 @@
 //! Chooses the layout for `kfs-server topics`, which may run before a data directory exists.
 
-use crate::data::{DataError, Identity};
+use crate::storage::data::{DataError, Identity};
 use anyhow::bail;
-use proto::config::Config;
+use kfs_config::Config;
 use proto::log::Layout;
 
 /// The layout of the configured data directory, else the one from `--layout`, else the standard one.
@@ -13,7 +13,7 @@ pub(super) fn for_topics(flag: Option<Layout>, config: &Config) -> anyhow::Resul
         Ok(identity) => identity.cluster_key.layout(),
         Err(DataError::NotInitialised { .. }) => assumed,
         Err(error) => {
-            proto::errln!("kfs-server: warning: assuming the {assumed} layout: {error}");
+            kfs_base::errln!("kfs-server: warning: assuming the {assumed} layout: {error}");
             assumed
         }
     };

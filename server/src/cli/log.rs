@@ -5,17 +5,17 @@
 //! running server's.
 
 use super::{Cluster, Setting};
-use crate::data::{DataDir, DataError, Identity};
-use crate::disk::Disk;
-use crate::state_copy::receive::machines;
-use crate::store::PartitionStore;
-use crate::trace::{Line, LineBody, Trace};
+use crate::cli::trace::{Line, LineBody, Trace};
+use crate::services::state_copy::receive::machines;
+use crate::storage::data::{DataDir, DataError, Identity};
+use crate::storage::disk::Disk;
+use crate::storage::store::PartitionStore;
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use kfs_kafka::KafkaLog;
 use kfs_machine::{Machine, user};
 use proto::NamespaceId;
 use proto::frame::Kind;
-use proto::log::kafka::KafkaLog;
 use proto::log::{Consumer, Log, LogError, REQUEST_PARTITIONS, Record, Start, Topic};
 use proto::message::UserName;
 use std::collections::BTreeMap;

@@ -14,7 +14,7 @@ pub fn generate_if_requested(args: &[OsString], programs: &[fn() -> Command]) ->
         _ => return None,
     };
     if let Err(error) = programs.iter().try_for_each(|program| generate(program(), dir)) {
-        proto::errln!("cannot write man pages and completions to {dir:?}: {error}");
+        kfs_base::errln!("cannot write man pages and completions to {dir:?}: {error}");
         return Some(ExitCode::FAILURE);
     }
     Some(ExitCode::SUCCESS)

@@ -1,9 +1,9 @@
 //! `user quota` and what `user list` shows of quotas.
 
 use super::{Setting, connected};
-use proto::config::parse_size;
+use kfs_base::outln;
+use kfs_config::parse_size;
 use proto::message::{Quota, Usage, UserName};
-use proto::outln;
 use std::io::IsTerminal;
 
 /// A quota limit from the command line; `None` means unlimited.

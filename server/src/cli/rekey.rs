@@ -1,16 +1,18 @@
 //! `kfs-server rekey`, the start of a server whose rekey was interrupted, and commands that still have the old key.
 
-use super::backup::{begin_epoch_if_restored, shell_word};
+use super::backup::begin_epoch_if_restored;
 use super::{Cluster, Setting, servers, start};
 use crate::admin::{self, AdminError};
-use crate::data::{self, DataDir, DataError, Identity};
 use crate::run::rekey::{Intent, replace_key};
+use crate::storage::data;
+use crate::storage::data::{DataDir, DataError, Identity};
 use crate::{NewLog, ServerConfig};
 use anyhow::{Context, Result, anyhow, ensure};
+use kfs_base::escape::quoted;
+use kfs_base::{errln, outln};
+use kfs_kafka::KafkaLog;
 use kfs_machine::MACHINE_VERSION;
 use proto::log::Log;
-use proto::log::kafka::KafkaLog;
-use proto::{errln, outln};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -43,7 +45,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
          then, on every other server: kfs-server rekey --join KEYS; kfs-server bootstrap\n\
          then make a backup, and have all users change their passwords and log their devices in again, because \
          earlier backups still hold the old ones",
-        dir = shell_word(&setting.data)
+        dir = quoted(&setting.data)
     )?;
     errln!(
         "kfs-server: warning: all file locks are lost. Earlier backups also let their holders guess new passwords, so \
@@ -81,7 +83,7 @@ pub(super) async fn explain_silence(
         "no kfs-server replies with this cluster key, and the topics are in use under another. If `kfs-server rekey` has \
          replaced it, copy cluster.key, recovery.pub and server.toml from a running server to {} again; on a server, \
          run `kfs-server rekey --join` instead. Otherwise check --brokers and --prefix",
-        shell_word(&setting.data)
+        quoted(&setting.data)
     )
 }
 
@@ -100,7 +102,7 @@ fn replace(setting: &Setting, intent: Intent) -> Result<bool> {
 
 fn join(setting: &Setting, from: &Path) -> Result<()> {
     let adopted = data::key::adopt(&setting.data, setting.key_file.as_deref(), &Identity::read(from, None)?);
-    let dir = shell_word(&setting.data);
+    let dir = quoted(&setting.data);
     let verb = if adopted.with_context(|| format!("cannot take the key in {from:?}"))? { "now" } else { "already" };
     outln!("{dir} {verb} has the new cluster key")?;
     Ok(outln!("next: kfs-server bootstrap --data {dir}, and then kfs-server run")?)

@@ -4,9 +4,10 @@ use super::shares::describe;
 use super::{Cluster, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result};
-use proto::consent::{self, ADD_YES};
+use kfs_base::consent;
+use kfs_base::consent::ADD_YES;
+use kfs_base::{errln, outln};
 use proto::message::{Usage, UserName};
-use proto::{errln, outln};
 
 pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
     let (name, setting) = (UserName::new(name)?, cluster.setting()?);
@@ -38,13 +39,7 @@ pub(super) fn run(name: &str, yes: bool, cluster: &Cluster) -> Result<()> {
 
 /// Further lines that say what a removal does to the user's shares.
 async fn share_notes(admin: &mut Admin, name: &UserName) -> Result<String> {
-    let Some(shares) = admin.shares_of(name).await? else {
-        errln!(
-            "kfs-server: warning: before machine version 3, a removal also destroys any shares of {name} for their \
-             members; to keep shares, upgrade all servers before you remove their owner"
-        );
-        return Ok(String::new());
-    };
+    let shares = admin.shares_of(name).await?;
     let mut notes = String::new();
     for share in &shares {
         let fate = if share.members.is_empty() { "erases" } else { "keeps" };

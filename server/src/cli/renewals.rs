@@ -6,9 +6,10 @@ use super::shares::{describe, has_path, path_of};
 use super::{Setting, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result, ensure};
+use kfs_base::consent;
+use kfs_base::consent::NoConsent;
+use kfs_base::errln;
 use kfs_machine::ShareSummary;
-use proto::consent::{self, NoConsent};
-use proto::errln;
 use proto::keys::KeyPair;
 use proto::message::UserName;
 use std::path::{Path, PathBuf};
@@ -83,7 +84,7 @@ pub(super) async fn renew(admin: &mut Admin, renewals: &[Renewal], new: &KeyPair
 
 async fn list_received(admin: &mut Admin, user: &UserName, recovery: &KeyPair) -> Result<Vec<Renewal>> {
     let mut received = Vec::new();
-    for share in admin.shares_of(user).await?.into_iter().flatten().filter(|share| share.is_transferred) {
+    for share in admin.shares_of(user).await?.into_iter().filter(|share| share.is_transferred) {
         admin.expect_recovery(recovery)?;
         match admin.share_fingerprint(&share, recovery).await {
             Ok(fingerprint) => received.push(Renewal { share, fingerprint }),

@@ -23,7 +23,7 @@ pub(super) struct ScheduleArgs {
 impl ScheduleArgs {
     pub fn scheduler(&self, setting: &Setting) -> Result<Option<Scheduler>> {
         let (interval, count) = (self.restore_point_interval, self.restore_point_count.map(usize::from));
-        if interval.is_none() && count.is_none() && !crate::data::has_bucket(&setting.data) {
+        if interval.is_none() && count.is_none() && !crate::storage::data::has_bucket(&setting.data) {
             return Ok(None);
         }
         // Without consent, the server keeps the stored points. It neither waits for the bucket nor fails to start.

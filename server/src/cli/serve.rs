@@ -1,11 +1,12 @@
 //! `kfs-server run`: starts a server, and waits until it fails or is told to stop.
 
 use super::{Cluster, backup, rekey, restore_points, start, topics};
-use crate::disk::ServerFiles;
-use crate::metrics::ServerMetrics;
-use crate::{NewLog, Server, ServerError, Waiter, data};
-use kfs_machine::MACHINE_VERSION;
-use proto::log::kafka::KafkaSettings;
+use crate::services::metrics::ServerMetrics;
+use crate::storage::data;
+use crate::storage::disk::ServerFiles;
+use crate::{NewLog, Server, ServerError, Waiter};
+use kfs_kafka::KafkaSettings;
+use kfs_machine::{MACHINE_VERSION, MIN_SERVED_VERSION};
 use sd_notify::NotifyState;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Do not raise the cluster above this state machine version. A raise cannot be undone; 1 keeps a downgrade to
-    /// kfs 0.1.0 possible and disables newer features.
+    /// Do not raise the cluster above this state machine version. A raise cannot be undone; 7, the lowest, keeps a
+    /// downgrade to kfs 0.1.5 possible, but newer clients cannot log in.
     #[arg(long, value_name = "N", default_value_t = MACHINE_VERSION)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MACHINE_VERSION)))]
+    #[arg(value_parser = clap::value_parser!(u32).range(i64::from(MIN_SERVED_VERSION)..=i64::from(MACHINE_VERSION)))]
     machine_version: u32,
     /// Serve /metrics and /health over HTTP on PORT (loopback) or IP:PORT.
-    #[arg(long, value_name = "ADDRESS", value_parser = proto::metrics::parse_address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = kfs_base::metrics::parse_address)]
     metrics: Option<SocketAddr>,
     /// Verify all stored content within this period, such as 7d. The default is 30d on a disk; a bucket has no default.
     #[arg(long, value_name = "DURATION", env = "KFS_SCRUB_PERIOD", value_parser = restore_points::interval)]

@@ -1,18 +1,20 @@
 //! The commands that manage servers: `init --join`, `bootstrap`, `status`, `deregister` and `epoch`.
 
-use super::backup::shell_word;
 use super::{BROKERS_HINT, Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
-use crate::data::{self, DataDir, Identity};
-use crate::disk::shared::{TargetDisk, WouldRunLow, stored_files};
-use crate::s3::Location;
-use crate::state_copy::receive::{CopyStats, take};
+use crate::services::state_copy::receive::{CopyStats, take};
+use crate::storage::data;
+use crate::storage::data::{DataDir, Identity};
+use crate::storage::disk::shared::{TargetDisk, WouldRunLow, stored_files};
+use crate::storage::s3::Location;
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
+use kfs_base::escape::quoted;
+use kfs_base::outln;
+use kfs_kafka::KafkaLog;
+use kfs_kafka::admin::audit::Issue;
 use kfs_machine::MACHINE_VERSION;
-use proto::log::kafka::KafkaLog;
-use proto::log::kafka::audit::Issue;
-use proto::{ServerId, outln};
+use proto::ServerId;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use std::time::Duration;
 pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&Location>) -> anyhow::Result<()> {
     let identity = data::join_with_objects(data, from, key_file, objects)?;
     outln!("initialised {} as the server {} of {}", data.display(), identity.server, identity.cluster_key.id())?;
-    outln!("next: kfs-server bootstrap --data {}, and then kfs-server run\n{BROKERS_HINT}", shell_word(data))?;
+    outln!("next: kfs-server bootstrap --data {}, and then kfs-server run\n{BROKERS_HINT}", quoted(data))?;
     Ok(())
 }
 
@@ -50,7 +52,7 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?;
     outln!(
         "next: kfs-server run --data {}; then run `kfs-server bootstrap` on every other server",
-        shell_word(&setting.data)
+        quoted(&setting.data)
     )?;
     Ok(())
 }
@@ -115,7 +117,7 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
         stored_files(&setting.data).iter().try_for_each(std::fs::remove_file)?;
     }
     if shown {
-        proto::errln!("");
+        kfs_base::errln!("");
     }
     let CopyStats { of, rows, chunks, left_out, bytes, .. } = stats?;
     outln!(
@@ -129,6 +131,6 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
              fix the cause and run `kfs-server bootstrap` again, or run this server without them"
         );
     }
-    outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, shell_word(&setting.data))?;
+    outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, quoted(&setting.data))?;
     Ok(())
 }

@@ -3,12 +3,13 @@
 use super::{Cluster, Setting, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result, bail};
+use kfs_base::consent;
+use kfs_base::consent::ADD_YES;
+use kfs_base::outln;
+use kfs_base::print::escape_controls;
 use kfs_machine::ShareSummary;
-use proto::consent::{self, ADD_YES};
 use proto::keys::KeyPair;
 use proto::message::UserName;
-use proto::outln;
-use proto::print::escape_controls;
 use serde_json::json;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

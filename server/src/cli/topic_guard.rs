@@ -4,10 +4,14 @@
 
 use super::Setting;
 use crate::admin;
-use crate::data::{self, Identity};
+use crate::storage::data;
+use crate::storage::data::Identity;
 use anyhow::bail;
-use proto::log::kafka::audit::{self, Issue, Severity};
-use proto::log::kafka::{KafkaLog, KafkaSettings, incidents, policy};
+use kfs_kafka::admin::audit;
+use kfs_kafka::admin::audit::{Issue, Severity};
+use kfs_kafka::settings::policy;
+use kfs_kafka::sockets::incidents;
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

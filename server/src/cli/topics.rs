@@ -2,12 +2,13 @@
 
 use super::{Cluster, layout, topic_guard};
 use anyhow::{anyhow, bail};
-use proto::log::kafka::acl::{self, Role};
-use proto::log::kafka::policy::TopicOption;
-use proto::log::kafka::topics::{grow_commands, grow_reply_topics};
-use proto::log::kafka::{KafkaSettings, create_topics, missing_topics, topic_commands};
+use kfs_base::{errln, outln};
+use kfs_kafka::admin::topics::{grow_commands, grow_reply_topics};
+use kfs_kafka::settings::acl;
+use kfs_kafka::settings::acl::Role;
+use kfs_kafka::settings::policy::TopicOption;
+use kfs_kafka::{KafkaSettings, create_topics, missing_topics, topic_commands};
 use proto::log::{Layout, LogError, Topic};
-use proto::{errln, outln};
 
 #[derive(clap::Args)]
 #[group(skip)]

@@ -251,7 +251,12 @@ impl Trace {
     }
 }
 
-fn decrypt<T: DeserializeOwned>(key: &Key, frame: &Frame, partition: u32, direction: Direction) -> Result<T, String> {
+fn decrypt<T: DeserializeOwned + Send>(
+    key: &Key,
+    frame: &Frame,
+    partition: u32,
+    direction: Direction,
+) -> Result<T, String> {
     let context = Context { direction, topic: Topic::Requests, partition, answers: None };
     open(key, frame, &context).map(|opened| opened.body).map_err(|error| unread(&error))
 }
@@ -276,8 +281,8 @@ impl fmt::Display for Line {
             write!(f, "+{}", self.frame)?;
         }
         write!(f, " ")?;
-        match chrono::DateTime::from_timestamp_millis(self.append_time_ms) {
-            Some(at) if self.append_time_ms != 0 => write!(f, "{} ", at.format("%Y-%m-%dT%H:%M:%S%.3fZ"))?,
+        match jiff::Timestamp::from_millisecond(self.append_time_ms) {
+            Ok(at) if self.append_time_ms != 0 => write!(f, "{at:.3} ")?,
             _ => write!(f, "- ")?,
         }
         write!(f, "{}", self.told())

@@ -2,19 +2,16 @@
 
 use super::quota::{format_bytes, format_limit};
 use super::{Cluster, connected};
-use crate::report::{LockedFile, SessionReport};
-use anyhow::{Context, Result, ensure};
-use chrono::DateTime;
-use kfs_machine::StoredUsage;
-use proto::print::escape_controls;
-use proto::{Ino, SessionId, errln, outln};
+use crate::state::report::{LockedFile, SessionReport};
+use anyhow::Result;
+use jiff::Timestamp;
+use kfs_base::outln;
+use kfs_base::print::escape_controls;
+use proto::{Ino, SessionId};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, stdout};
-use std::time::SystemTime;
-
-const UPGRADE: &str = "upgrade all servers and run them without --machine-version";
 
 #[derive(clap::Args)]
 pub(super) struct ListArgs {
@@ -34,7 +31,6 @@ pub(super) struct SessionArgs {
     list: ListArgs,
 }
 
-/// A figure that the active server is too old to report is `None`.
 #[derive(Serialize)]
 struct UserRow {
     name: String,
@@ -46,11 +42,11 @@ struct UserRow {
     quota_bytes: Option<u64>,
     quota_inodes: Option<u64>,
     bytes: u64,
-    files: Option<u64>,
-    history_bytes: Option<u64>,
-    snapshots: Option<u64>,
-    snapshot_bytes: Option<u64>,
-    total_bytes: Option<u64>,
+    files: u64,
+    history_bytes: u64,
+    snapshots: u64,
+    snapshot_bytes: u64,
+    total_bytes: u64,
     last_used: Option<String>,
     is_connected: bool,
 }
@@ -60,8 +56,7 @@ struct SessionRow {
     session: String,
     #[serde(flatten)]
     report: SessionReport,
-    /// `None` if the active server is too old.
-    locks: Option<Vec<LockRow>>,
+    locks: Vec<LockRow>,
 }
 
 #[derive(Serialize)]
@@ -74,20 +69,15 @@ struct LockRow {
 }
 
 pub(super) fn list_users(args: &ListArgs) -> Result<()> {
-    let (users, disabled, stored, current) = connected(&args.cluster.setting()?, async |mut admin| {
+    let (users, disabled, stored) = connected(&args.cluster.setting()?, async |mut admin| {
         let users = admin.user_list().await?;
         let (disabled, stored) = (admin.disabled(&users).await?, admin.stored_usage().await?);
-        let current = admin.usages(if stored.is_none() { &users } else { &[] }).await?;
-        Ok((users, disabled, stored, current))
+        Ok((users, disabled, stored))
     })?;
-    if stored.is_none() {
-        errln!("kfs-server: warning: the active server does not report history and snapshots; {UPGRADE}");
-    }
     let mut rows = Vec::from_iter(users.into_iter().map(|user| {
-        let usage = stored.as_ref().map(|stored| stored.get(&user.namespace).copied().unwrap_or_default());
-        let is_connected = usage.is_some_and(|usage| usage.is_connected);
-        let last_ended = usage.and_then(|usage| DateTime::from_timestamp(usage.last_used?.secs, 0));
-        let last_used = if is_connected { Some(SystemTime::now().into()) } else { last_ended };
+        let usage = stored.get(&user.namespace).copied().unwrap_or_default();
+        let last_ended = usage.last_used.and_then(|time| Timestamp::from_second(time.secs).ok());
+        let last_used = if usage.is_connected { Some(Timestamp::now()) } else { last_ended };
         UserRow {
             name: user.name.to_string(),
             uid: user.uid,
@@ -97,20 +87,17 @@ pub(super) fn list_users(args: &ListArgs) -> Result<()> {
             devices: user.devices,
             quota_bytes: user.quota.bytes,
             quota_inodes: user.quota.inodes,
-            bytes: usage
-                .map(|usage| usage.bytes)
-                .or(current.get(&user.namespace).map(|usage| usage.bytes))
-                .unwrap_or(0),
-            files: usage.map(|usage| usage.files),
-            history_bytes: usage.map(|usage| usage.history_bytes),
-            snapshots: usage.map(|usage| usage.snapshots),
-            snapshot_bytes: usage.map(|usage| usage.snapshot_bytes),
-            total_bytes: usage.as_ref().map(StoredUsage::total_bytes),
-            last_used: last_used.map(|time| time.format("%Y-%m-%dT%H:%M:%SZ").to_string()),
-            is_connected,
+            bytes: usage.bytes,
+            files: usage.files,
+            history_bytes: usage.history_bytes,
+            snapshots: usage.snapshots,
+            snapshot_bytes: usage.snapshot_bytes,
+            total_bytes: usage.total_bytes(),
+            last_used: last_used.map(|time| format!("{time:.0}")),
+            is_connected: usage.is_connected,
         }
     }));
-    rows.sort_by_key(|row| Reverse(row.total_bytes.unwrap_or(row.bytes)));
+    rows.sort_by_key(|row| Reverse(row.total_bytes));
     if args.json { Ok(outln!("{}", serde_json::to_string_pretty(&rows)?)?) } else { print_users(&rows) }
 }
 
@@ -119,7 +106,6 @@ fn print_users(rows: &[UserRow]) -> Result<()> {
     let titles = titles.chain(["FILES", "HISTORY", "SNAPSHOTS", "IN_SNAPSHOTS", "TOTAL"]);
     let mut lines = vec![Vec::from_iter(titles.map(str::to_owned))];
     for row in rows {
-        let count = |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
         let devices = if row.devices.is_empty() { "-".to_owned() } else { escape_controls(&row.devices.join(", ")) };
         lines.push(vec![
             row.name.clone(),
@@ -129,11 +115,11 @@ fn print_users(rows: &[UserRow]) -> Result<()> {
             format_bytes(row.bytes, ""),
             format_limit(row.quota_bytes),
             devices + if row.is_disabled { " (user disabled)" } else { "" },
-            count(row.files),
-            format_limit(row.history_bytes),
-            count(row.snapshots),
-            format_limit(row.snapshot_bytes),
-            format_limit(row.total_bytes),
+            row.files.to_string(),
+            format_bytes(row.history_bytes, ""),
+            row.snapshots.to_string(),
+            format_bytes(row.snapshot_bytes, ""),
+            format_bytes(row.total_bytes, ""),
         ]);
     }
     if stdout().is_terminal() {
@@ -157,25 +143,23 @@ fn print_users(rows: &[UserRow]) -> Result<()> {
 pub(super) fn list_sessions(SessionArgs { locks: only_locks, list: args }: &SessionArgs) -> Result<()> {
     let shows_locks = *only_locks || args.json || stdout().is_terminal();
     let (sessions, locked) = connected(&args.cluster.setting()?, async |mut admin| {
-        Ok((admin.sessions().await?, if shows_locks { admin.locks().await? } else { None }))
+        Ok((admin.sessions().await?, if shows_locks { admin.locks().await? } else { BTreeMap::new() }))
     })?;
-    let sessions = sessions.with_context(|| format!("the active server is too old to list sessions; {UPGRADE}"))?;
-    let mut locks = locked.map(by_session);
+    let mut locks = by_session(locked);
     let mut rows = Vec::from_iter(sessions.into_iter().map(|(id, report)| SessionRow {
         session: id.to_string(),
         report,
-        locks: locks.as_mut().map(|locks| locks.remove(&id).unwrap_or_default()),
+        locks: locks.remove(&id).unwrap_or_default(),
     }));
     rows.sort_by_key(|row| Reverse(row.report.uploaded_bytes + row.report.downloaded_bytes));
     if args.json {
         return Ok(outln!("{}", serde_json::to_string_pretty(&rows)?)?);
     }
     if *only_locks {
-        ensure!(locks.is_some(), "the active server is too old to list locks; upgrade it");
         return print_locks(&rows);
     }
     print_sessions(&rows)?;
-    if rows.iter().flat_map(|row| &row.locks).any(|locks| !locks.is_empty()) {
+    if rows.iter().any(|row| !row.locks.is_empty()) {
         outln!("")?;
         print_locks(&rows)?;
     }
@@ -204,7 +188,7 @@ fn print_locks(rows: &[SessionRow]) -> Result<()> {
         outln!("{session:<8.8}  {user:<20} {device:<24} {pid:>7}  {mode:<9} {state:<7} {path}")
     };
     print(["SESSION", "USER", "DEVICE", "PID", "LOCK", "STATE", "PATH"])?;
-    let mut locks = Vec::from_iter(rows.iter().flat_map(|row| row.locks.iter().flatten().map(move |lock| (row, lock))));
+    let mut locks = Vec::from_iter(rows.iter().flat_map(|row| row.locks.iter().map(move |lock| (row, lock))));
     locks.sort_by_key(|(_, lock)| (&lock.path, lock.inode, lock.is_waiting));
     for (SessionRow { session, report, .. }, lock) in locks {
         print([

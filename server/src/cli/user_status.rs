@@ -3,10 +3,10 @@
 use super::{Cluster, connected};
 use crate::admin::Admin;
 use anyhow::{Context, Result};
+use kfs_base::print::escape_controls;
+use kfs_base::{errln, outln};
 use kfs_machine::Memberships;
 use proto::message::UserName;
-use proto::print::escape_controls;
-use proto::{errln, outln};
 
 #[derive(clap::Args)]
 pub(super) struct UserArgs {

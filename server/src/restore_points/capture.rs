@@ -4,14 +4,13 @@
 //! quota and revocation that it regards as delivered. The content comes last, so it covers all rows.
 
 use super::format::{Item, PointWriter};
-use crate::packs::{IngestPosition, NeededChunks, Packs};
-use crate::partition::Fork;
-use crate::query::{Query, QuerySender};
-use crate::s3::block_on;
-use anyhow::{Context, Result, bail, ensure};
+use crate::state::partition::Fork;
+use crate::state::query::{Query, QuerySender};
+use crate::storage::packs::{IngestPosition, NeededChunks, Packs};
+use crate::storage::s3::block_on;
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kfs_machine::{Feature, counted_chunk, is_content_row};
-use proto::Epoch;
+use kfs_machine::{counted_chunk, is_content_row};
 use proto::log::{Layout, Log, Topic};
 use std::time::{Duration, Instant};
 
@@ -19,8 +18,6 @@ pub(super) const STOPPED: &str = "the server has stopped";
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long to wait for a machine version with restore points. A new or upgraded cluster raises it soon after starting.
-const VERSION_WAIT_S: u32 = 15;
 
 /// Writes the server's state to `writer`. Returns the number of referenced chunks that are missing or known to be
 /// beyond repair.
@@ -36,11 +33,12 @@ pub(super) fn capture(
         "the bucket refuses uploads. If it is full, enlarge it or lower --restore-point-count with --yes: existing points keep \
          the space of deleted files"
     );
-    let epoch = wait_for_version(queries, log)?;
     let (export, mut needed) = (packs.begin_export(), NeededChunks::default());
     let (mut referenced, mut present) = (0_usize, 0_usize);
     let forks = (0..layout.request_partitions()).map(|partition| fork(queries, log, partition));
-    for mut fork in forks.collect::<Result<Vec<_>>>()? {
+    let forks = forks.collect::<Result<Vec<_>>>()?;
+    let epoch = forks[0].epoch;
+    for mut fork in forks {
         fork.rows.for_each_row(|key, value| {
             if let Some(name) = counted_chunk(key) {
                 needed.add(&name);
@@ -66,18 +64,6 @@ pub(super) fn capture(
         writer.add(&Item::Content(content))
     })?;
     Ok(referenced.saturating_sub(present))
-}
-
-fn wait_for_version(queries: &QuerySender, log: &dyn Log) -> Result<Epoch> {
-    for _ in 0..VERSION_WAIT_S {
-        let Fork { version, epoch, .. } = fork(queries, log, 0)?;
-        if Feature::RestorePoints.is_in(version) {
-            return Ok(epoch);
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
-    let needed = Feature::RestorePoints.since();
-    bail!("they need machine version {needed}; upgrade all servers and run them without --machine-version")
 }
 
 fn fork(queries: &QuerySender, log: &dyn Log, partition: u32) -> Result<Fork> {

@@ -8,12 +8,12 @@
 //! Each point has a random key. The encryption authenticates each object's name, so objects cannot be swapped.
 
 use crate::backup::TIME_IN_NAMES;
-use crate::packs::export::Exported;
-use crate::s3::{Bucket, block_on};
-use crate::store::Checkpoint;
+use crate::storage::packs::export::Exported;
+use crate::storage::s3::{Bucket, block_on};
+use crate::storage::store::Checkpoint;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 use object_store::path::Path;
 use proto::keys::{KeyPair, NamespaceKey, PublicKey};
 use proto::seal::{Key, open_blob, open_blob_of, seal_blob, seal_blob_of};
@@ -71,13 +71,13 @@ pub(super) struct Manifest {
 }
 
 impl PointId {
-    pub fn time(self) -> DateTime<Utc> {
-        DateTime::from_timestamp(self.unix_s as i64, 0).unwrap_or_default()
+    pub fn time(self) -> Timestamp {
+        Timestamp::from_second(self.unix_s as i64).unwrap_or_default()
     }
 
     /// The point's name in `--list` and `--point`.
     pub fn name(self, server: ServerId) -> String {
-        format!("{}-{:.8}", self.time().format(TIME_IN_NAMES), server.to_string())
+        format!("{}-{:.8}", self.time().strftime(TIME_IN_NAMES), server.to_string())
     }
 
     pub fn manifest(self) -> Path {

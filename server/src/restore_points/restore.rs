@@ -5,16 +5,15 @@
 use super::format::{Item, Listing, PointId, PointReader};
 use crate::backup::progress::Progress;
 use crate::backup::restore::{OUTAGE_LIMIT, Restore, create_private};
-use crate::check::check_except;
-use crate::disk::Disk;
-use crate::disk::shared::TargetDisk;
-use crate::packs::export::{Exported, ExportedChunk};
-use crate::packs::{IngestPosition, Packs, pack_number, pack_path};
-use crate::s3::{Bucket, Location};
-use crate::store::state_copy::StoreWriter;
+use crate::state::check::check_except;
+use crate::storage::disk::Disk;
+use crate::storage::disk::shared::TargetDisk;
+use crate::storage::packs::export::{Exported, ExportedChunk};
+use crate::storage::packs::{IngestPosition, Packs, pack_number, pack_path};
+use crate::storage::s3::{Bucket, Location};
+use crate::storage::store::state_copy::StoreWriter;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use chrono::SecondsFormat;
 use futures_util::{StreamExt, stream};
 use proto::keys::{ClusterId, ClusterKey, KeyPair, PublicKey};
 use std::cmp::Reverse;
@@ -96,7 +95,7 @@ pub(crate) struct Restored {
 impl Point {
     /// RFC 3339. The point has every change that was synced before this time.
     pub fn time(&self) -> String {
-        self.reader.id.time().to_rfc3339_opts(SecondsFormat::Secs, true)
+        self.reader.id.time().to_string()
     }
 
     /// Whether the server had lost content before it wrote the point.
@@ -268,7 +267,7 @@ fn runtime() -> Result<Runtime> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::s3::mock::MockS3;
+    use crate::storage::s3::mock::MockS3;
 
     #[test]
     fn a_corrected_clock_does_not_make_an_older_point_the_newest() {

@@ -5,7 +5,8 @@
 //! * A second thread, [`control_loop`], handles timers, finished checkpoints and queries. One lock serialises the two
 //!   threads' access to the state.
 //! * A starting server first replays the existing log. It then *opens* its run by appending a record to every
-//!   partition. It is ready once those records are applied and the active server is known ([`Failover`]).
+//!   partition. It is ready once those records are applied, the active server is known ([`Failover`]) and no
+//!   [`upgrade`] is due.
 
 mod accounts;
 mod churn;
@@ -15,35 +16,35 @@ mod failover;
 mod fitness;
 mod history;
 mod lock_report;
-mod mirrors;
 mod opening;
+mod owner_copies;
 pub(super) mod progress;
 mod reclaim;
 mod removed_users;
 pub(super) mod reports;
 mod revocations;
+mod upgrade;
 
 pub use failover::Failover;
 
 use super::replies::ReplySender;
 use super::{Halt, Lifecycle};
-use crate::counters::{REPLIES, WORK};
-use crate::data::DataDir;
-use crate::disk::metadata::{MetadataDisk, Unsaved};
 use crate::error::ServerError;
-use crate::login::Attempts;
-use crate::own_records::{OwnRecords, QueuedRecord};
-use crate::packs::Packs;
-use crate::partition::{Partition, PendingCheckpoint};
-use crate::query::Control;
-use crate::sessions::Sessions;
-use crate::traffic::Flow;
-use kfs_machine::Feature;
+use crate::services::login::Attempts;
+use crate::state::counters::{REPLIES, WORK};
+use crate::state::own_records::{OwnRecords, QueuedRecord};
+use crate::state::partition::{Partition, PendingCheckpoint};
+use crate::state::query::Control;
+use crate::state::sessions::Sessions;
+use crate::state::traffic::Flow;
+use crate::storage::data::DataDir;
+use crate::storage::disk::metadata::{MetadataDisk, Unsaved};
+use crate::storage::packs::Packs;
+use kfs_base::mutex::lock;
 use kfs_machine::effect::{Effect, NotApplied, Urgency};
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, Consumer, LogError, Record, Sink, Topic};
 use proto::message::{DiskSpace, Outcome, ServerRecord};
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Position, ServerId, SessionId, task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,6 +103,8 @@ pub struct Opening {
     pub begun: Option<Epoch>,
     /// The partitions of `chunks` whose records no longer match what was ingested.
     pub uploads_lost: BTreeSet<u32>,
+    /// The new epoch starts from a backup or restore point.
+    pub is_restore: bool,
     pub data: Arc<DataDir>,
     pub append_time: bool,
     pub volatile: bool,
@@ -117,12 +120,13 @@ pub struct State {
     /// Whether the undelivered decisions have been loaded from the state machine since this server became active.
     deliveries_known: bool,
     revocations: revocations::Revocations,
-    mirrors: mirrors::Mirrors,
+    owner_copies: owner_copies::OwnerCopies,
     removed_users: removed_users::RemovedUsers,
     fitness: fitness::Fitness,
     low_disk: history::LowDisk,
     reclaimer: reclaim::Reclaimer,
     expiry_log: history::ExpiryLog,
+    raise: Option<upgrade::Raise>,
     opening_sent: bool,
     /// Whether the servers' reported offsets have been checked against the log's end.
     compared: bool,
@@ -354,6 +358,7 @@ impl Apply {
     /// Runs the timed work that is due, while no record is waiting. Returns the next deadline.
     fn run_due_work(&mut self, now: Instant) -> Result<Instant, ServerError> {
         self.open_when_caught_up()?;
+        self.publish_epoch();
         self.stop_if_disk_hangs(now)?;
         // Stop as soon as the pack writer has failed. Otherwise this server would look healthy until its next
         // checkpoint.
@@ -367,7 +372,7 @@ impl Apply {
                 self.state.reclaimer.announce(&mut self.partitions, self.metadata_disk.is_exhausted(), &self.own, now);
             }
         }
-        self.take_due_checkpoints(now);
+        self.begin_checkpoints(|partition| partition.checkpoint_due().is_some_and(|due| due <= now));
         let due = self.send_due_records(now);
         Ok(self.replies.flush_if_due(now).map_or(due, |flush_at| flush_at.min(due)))
     }
@@ -580,7 +585,6 @@ impl Apply {
             drop(self.own.append(0, ServerRecord::Landed { decision }));
         }
         if number == 0 {
-            self.publish_epoch();
             self.join_election_when_open(now);
         }
     }
@@ -624,15 +628,15 @@ impl Apply {
             return next;
         }
         next = self.poll_failover(now).map_or(next, |look| next.min(look));
+        next = self.raise_version(now).map_or(next, |due| next.min(due));
+        self.announce_if_ready();
         let (is_active, disk) = (self.failover.is_active(), self.packs.disk_room());
         let (is_bucket_unwritable, has_standby) =
             (self.packs.is_bucket_unwritable(now), self.failover.can_be_replaced());
         for partition in &mut self.partitions {
             // If the bucket is unwritable, try a failover before refusing writes.
             let lacks_bucket = is_bucket_unwritable && (!has_standby || partition.machine.is_disk_full());
-            // Older state machine versions would drop all history, which may cure neither cause.
-            let refuses_writes = (lacks_bucket || self.metadata_disk.is_full())
-                && Feature::HistoryPolicy.is_in(partition.machine.version());
+            let refuses_writes = lacks_bucket || self.metadata_disk.is_full();
             let disk = if refuses_writes { DiskSpace::Full } else { disk };
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
             // More ticks would change the schedule of the simulator's recorded seeds.
@@ -668,7 +672,7 @@ impl Apply {
         if is_active && let Some(due) = self.state.revocations.deliver(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
-        if is_active && let Some(due) = self.state.mirrors.update(&mut self.partitions, &self.own, now) {
+        if is_active && let Some(due) = self.state.owner_copies.update(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
         if is_active && let Some(due) = self.state.removed_users.erase(&mut self.partitions, &self.own, now) {
@@ -691,10 +695,6 @@ impl Apply {
             }
         }
         next
-    }
-
-    fn take_due_checkpoints(&mut self, now: Instant) {
-        self.begin_checkpoints(|partition| partition.checkpoint_due().is_some_and(|due| due <= now));
     }
 
     fn begin_checkpoints(&mut self, wanted: impl Fn(&Partition) -> bool) {

@@ -1,9 +1,9 @@
 //! Writes checkpoints: content first, then the rows that refer to it.
 
 use crate::error::ServerError;
-use crate::packs::Packs;
-use crate::partition::PendingCheckpoint;
-use crate::query::Control;
+use crate::state::partition::PendingCheckpoint;
+use crate::state::query::Control;
+use crate::storage::packs::Packs;
 use crate::text::panic_reason;
 use proto::Epoch;
 use proto::log::{Log, Topic};
@@ -35,7 +35,7 @@ impl CheckpointWriter {
     /// Writes one checkpoint at a time until the apply loop ends.
     pub async fn write(mut self) {
         while let Some(checkpoint) = self.pending.recv().await {
-            let _timer = crate::counters::WORK.start("checkpoint");
+            let _timer = crate::state::counters::WORK.start("checkpoint");
             let boundary = checkpoint.boundary;
             self.simulate_delay().await;
             let with_uploads = self.await_uploads(boundary.partition, boundary.epoch).await;

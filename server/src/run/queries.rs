@@ -2,8 +2,8 @@
 
 use super::apply::Apply;
 use crate::error::ServerError;
-use crate::partition::Partition;
-use crate::query::{LoginState, Peers, Query, UserHome};
+use crate::state::partition::Partition;
+use crate::state::query::{LoginState, Peers, Query, UserHome};
 use bytes::Bytes;
 use kfs_machine::{AccountRecord, Transfer};
 use proto::login::AsOf;
@@ -30,7 +30,7 @@ impl Apply {
                     home.as_ref().is_some_and(|home| kfs_machine::is_disabled(store, home.user.namespace));
                 // An unreadable row looks absent, which would let a disabled user in.
                 store.check()?;
-                let _ = reply.send(LoginState { now, home, is_disabled });
+                let _ = reply.send(LoginState { now, home, is_disabled, machine_version: self.settled_version() });
             }
             Query::LiveSessions { partition, applied, sessions, reply } => {
                 let found = self.partitions.get(partition as usize).filter(|found| found.next_offset >= applied);
@@ -79,9 +79,6 @@ impl Apply {
             Query::RestorePoints { have_failed, reply } => {
                 self.note_restore_points(have_failed);
                 let _ = reply.send(());
-            }
-            Query::MachineVersion(reply) => {
-                let _ = reply.send(self.partitions[0].machine.version());
             }
             Query::Peers(reply) => {
                 let zero = &self.partitions[0].machine;

@@ -6,7 +6,7 @@
 //! A program that writes and syncs in a loop waits only for Kafka. Its replies are batched across several request
 //! records, so that they do not compete with the next fsync for the broker and the CPU.
 
-use crate::health::Health;
+use crate::state::health::Health;
 use bytes::Bytes;
 use kfs_machine::effect::{Peer, Urgency};
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};

@@ -1,15 +1,15 @@
 //! Decides whether a restored state may take over the topics, and which epochs it must skip.
 
 use crate::config::{NewLog, ServerConfig};
-use crate::data::DataDir;
 use crate::error::ServerError;
-use kfs_machine::{Feature, dated_epoch};
+use crate::storage::data::DataDir;
+use kfs_machine::dated_epoch;
 use proto::Epoch;
 use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Log, Record, Topic};
 use proto::message::{ServerBody, ServerRecord};
-use proto::seal::{SealError, random};
+use proto::seal::SealError;
 use std::ops::ControlFlow;
 
 /// Whether a server of any cluster has written to the topics. Clients and admin commands that retry do not count.
@@ -40,24 +40,8 @@ fn is_from_server(cluster: &ClusterKey, record: Record) -> bool {
 }
 
 /// The highest epoch that clients may have seen, if the state can be too old to know it.
-pub(super) fn highest_unknown_epoch(
-    data: &DataDir,
-    config: &ServerConfig,
-    known: Epoch,
-    version: u32,
-) -> Option<Epoch> {
+pub(super) fn highest_unknown_epoch(data: &DataDir, config: &ServerConfig) -> Option<Epoch> {
     // A plain copy of a data directory has no marker.
-    let may_be_copy = config.on_new_log == NewLog::NewEpochAnyway && Feature::DatedEpochs.is_in(version);
-    if !data.is_restored() && !may_be_copy {
-        return None;
-    }
-    if Feature::DatedEpochs.is_in(config.supports) {
-        return Some(dated_epoch(config.clock.now_ms()));
-    }
-    tracing::warn!(
-        "with --machine-version {}, clients may confuse this restore with an earlier one; unmount every client that \
-         has used an earlier restore",
-        config.supports
-    );
-    Some(Epoch(known.0 + u32::from(u8::from_le_bytes(random()))))
+    let may_be_copy = config.on_new_log == NewLog::NewEpochAnyway;
+    (data.is_restored() || may_be_copy).then(|| dated_epoch(config.clock.now_ms()))
 }

@@ -4,13 +4,13 @@
 use super::last_heartbeats;
 use super::restored::highest_unknown_epoch;
 use crate::config::{NewLog, ServerConfig};
-use crate::data::{DataDir, DataError};
 use crate::error::ServerError;
-use crate::ingest;
-use crate::last_record;
-use crate::packs::Packs;
-use crate::partition::Partition;
-use crate::store::{Checkpoint, PartitionStore};
+use crate::services::ingest;
+use crate::state::last_record;
+use crate::state::partition::Partition;
+use crate::storage::data::{DataDir, DataError};
+use crate::storage::packs::Packs;
+use crate::storage::store::{Checkpoint, PartitionStore};
 use kfs_machine::Machine;
 use proto::Epoch;
 use proto::keys::ClusterKey;
@@ -41,7 +41,7 @@ pub fn plan(
     packs: &Packs,
     log: &dyn Log,
 ) -> Result<StartupPlan, ServerError> {
-    let old_key_epoch = crate::data::key::ended_epoch(data)?;
+    let old_key_epoch = crate::storage::data::key::ended_epoch(data)?;
     let (dir, begun) = (data.state(), data.unfinished_epoch()?.max(old_key_epoch.map(super::rekey::fence_epoch)));
     let count = cluster.layout().request_partitions();
     let cache_bytes = config.cache_bytes / count as usize;
@@ -134,8 +134,7 @@ pub fn plan(
         };
         partitions.push(Partition::new(number, store, machine, next, last_hash, end, is_log_replaced));
     }
-    let zero = &partitions[0].machine;
-    let begun = begun.max(highest_unknown_epoch(data, config, zero.epoch(), zero.version()));
+    let begun = begun.max(highest_unknown_epoch(data, config));
     let starts: Vec<_> = partitions
         .iter()
         .map(|partition| (Topic::Requests, partition.number, Start::At(partition.next_offset)))

@@ -5,8 +5,8 @@
 
 use super::{ApplyParts, Halt, Lifecycle, Parts};
 use crate::config::ServerConfig;
-use crate::download::Tuning;
 use crate::error::ServerError;
+use crate::services::download::Tuning;
 use proto::log::Log;
 use proto::task;
 use std::sync::Arc;

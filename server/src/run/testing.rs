@@ -3,8 +3,8 @@
 use super::tasks::Tasks;
 use super::{Lifecycle, Parts, Server};
 use crate::config::ServerConfig;
-use crate::disk::Disk;
 use crate::error::ServerError;
+use crate::storage::disk::Disk;
 use proto::log::Log;
 use proto::simulation::{self, Node, Simulation};
 use std::cell::RefCell;
@@ -80,7 +80,7 @@ impl Drop for CheckedDir {
         for entry in std::fs::read_dir(self.path()).expect("a directory") {
             let data = entry.expect("an entry").path();
             if data.join("server.toml").exists() {
-                let report = crate::check::check(&data, None, &Disk::default()).expect("its server has ended");
+                let report = crate::state::check::check(&data, None, &Disk::default()).expect("its server has ended");
                 assert_eq!(report.violations().told, Vec::<String>::new(), "{}", data.display());
             }
         }
@@ -92,7 +92,7 @@ pub struct TestServer {
     running: Option<Running>,
     lifecycle: Arc<Lifecycle>,
     #[cfg(test)]
-    pub(crate) packs: Arc<crate::packs::Packs>,
+    pub(crate) packs: Arc<crate::storage::packs::Packs>,
     #[cfg(test)]
     pub(crate) queries: super::QuerySender,
 }
@@ -157,7 +157,7 @@ impl TestServer {
     }
 
     #[cfg(test)]
-    pub(crate) async fn progress(&self) -> Option<crate::query::Progress> {
+    pub(crate) async fn progress(&self) -> Option<crate::state::query::Progress> {
         let probe = super::Probe::new(self.queries.control.clone());
         tokio::task::spawn_blocking(move || probe.progress()).await.expect("does not panic")
     }

@@ -9,13 +9,15 @@ mod rekey;
 mod replicas;
 mod restart;
 mod restored;
+mod upgrade;
 
 use super::testing::{CheckedDir, TestServer};
 use super::*;
 use crate::admin::Admin;
 use crate::admin::users::UserSpec;
-use crate::data::{self, Identity};
-use crate::disk::Disk;
+use crate::storage::data;
+use crate::storage::data::Identity;
+use crate::storage::disk::Disk;
 use bytes::Bytes;
 use kfs_machine::MACHINE_VERSION;
 use proto::chunk::{ChunkName, Uploader, chunk_record};
@@ -123,7 +125,7 @@ impl FrameReader {
 }
 
 /// The next frame of this kind that decrypts as a reply to the request with the hash `answers`.
-async fn next_reply<T: DeserializeOwned>(
+async fn next_reply<T: DeserializeOwned + Send>(
     reader: &mut FrameReader,
     kind: Kind,
     key: &proto::seal::Key,
@@ -183,7 +185,9 @@ async fn login_with_last_message(
     let attempt = random();
     let (client, ke1) = ClientLogin::start(password).expect("starts");
     let user_name = UserName::new(user).expect("a name");
-    let start = LoginRequest::Start { user: user_name, credential: CredentialId::Password, ke1: ke1.clone() };
+    // Like a client of 0.1.5, this one names no protocol.
+    let start =
+        LoginRequest::Start { user: user_name, credential: CredentialId::Password, ke1: ke1.clone(), protocol: None };
     let (ke2, half_state) = match login_step(log, attempt, 1, &start).await {
         LoginReply::Challenge { ke2, half_state } => (ke2, half_state),
         other => return Err(other),
@@ -349,7 +353,7 @@ async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
     let partition = client.done.partition;
     let cluster = Identity::read(&fixture.data(), None).expect("reads").cluster_key.id().0;
     let state = fixture.data().join("state");
-    let opened = crate::store::PartitionStore::open(&state, partition, cluster, 1 << 20, &Disk::default());
+    let opened = crate::storage::store::PartitionStore::open(&state, partition, cluster, 1 << 20, &Disk::default());
     let (_, checkpoint) = opened.expect("opens");
     assert!(checkpoint.expect("taken").next_offset > reply.at.offset);
 }

@@ -18,28 +18,28 @@ mod forward;
 
 pub(crate) use balancer::Balancer;
 
-use crate::health::Health;
-use crate::live::LiveConsumer;
-use crate::maintenance::{LogLookup, Maintenance};
-use crate::packs::{PackError, Packs};
-use crate::query::{Query, QuerySender};
-use crate::routing::Router;
-use crate::sessions::Sessions;
-use crate::sessions::share_of;
-use crate::stale::StaleFilter;
-use crate::state_copy::repair;
-use crate::traffic::{Flow, Traffic};
+use crate::services::maintenance::{LogLookup, Maintenance};
+use crate::services::placement::Placement;
+use crate::services::stale::StaleFilter;
+use crate::services::state_copy::repair;
+use crate::state::health::Health;
+use crate::state::live::LiveConsumer;
+use crate::state::query::{Query, QuerySender};
+use crate::state::sessions::Sessions;
+use crate::state::sessions::share_of;
+use crate::state::traffic::{Flow, Traffic};
+use crate::storage::packs::{PackError, Packs};
 use admission::Admission;
 use budget::{Budget, Permit};
 use bytes::Bytes;
 use ends::EndOffsets;
 use excerpts::Excerpts;
 use forward::Forwarder;
+use kfs_kafka::sockets::incidents;
 use kfs_machine::effect::Peer;
 use proto::chunk::{BlockSet, ChunkName, SEALED_MAX_BYTES};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
-use proto::log::kafka::incidents;
 use proto::log::{Log, LogError, Record, Topic};
 use proto::message::{Delayed, Download, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, hash_of, open, seal_hashed};
@@ -96,7 +96,7 @@ pub(crate) struct Downloads {
     pub server: ServerId,
     pub balancer: Arc<Balancer>,
     pub tuning: Tuning,
-    pub router: Arc<Router>,
+    pub placement: Arc<Placement>,
     pub log: Arc<dyn Log>,
     pub packs: Arc<Packs>,
     pub sessions: Arc<Sessions>,
@@ -189,7 +189,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         server,
         balancer,
         tuning,
-        router,
+        placement,
     } = downloads;
     let admission = Arc::new(Admission::default());
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
@@ -254,7 +254,7 @@ pub(crate) async fn serve(downloads: Downloads) {
             }
         };
         for record in records {
-            let Some((reader, chunks)) = authenticate(&record, &sessions, &router, epoch) else { continue };
+            let Some((reader, chunks)) = authenticate(&record, &sessions, &placement, epoch) else { continue };
             let reader = Arc::new(reader);
             let (has_standby, mut shared) = (forwarder.has_standby(), Vec::new());
             for name in chunks {
@@ -285,7 +285,7 @@ fn server_frame(record: &Record) -> Option<Frame> {
 fn authenticate(
     record: &Record,
     sessions: &Sessions,
-    router: &Arc<Router>,
+    placement: &Arc<Placement>,
     epoch: Epoch,
 ) -> Option<(ReadRequest, Vec<ChunkName>)> {
     let frame = Frame::parse(record.value.clone()).ok()?;
@@ -297,7 +297,7 @@ fn authenticate(
     let context =
         Context { direction: Direction::ToServer, topic: Topic::Reads, partition: record.partition, answers: None };
     let request: PartialDownload = open(&peer.key, &frame, &context).ok()?.body;
-    peer.bulk_partition = router.route(&frame, &peer, &request)?;
+    peer.bulk_partition = placement.route(&frame, &peer, &request)?;
     let PartialDownload { mut chunks, blocks, accepts_delay, .. } = request;
     chunks.truncate(Download::MAX_CHUNKS);
     Some((ReadRequest { peer, number: header.number, request: frame.hash(), blocks, accepts_delay }, chunks))
@@ -314,7 +314,7 @@ fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessio
 impl ChunkServer {
     /// Sends a chunk to the reader, or reports it as missing. Returns whether the content was sent.
     async fn serve(&self, reader: &ReadRequest, name: ChunkName, is_foreign: bool) -> bool {
-        let _timer = crate::counters::WORK.start("download");
+        let _timer = crate::state::counters::WORK.start("download");
         let session = reader.peer.session;
         if !is_foreign && let Some(is_sent) = self.serve_blocks(reader, name).await {
             return is_sent;
@@ -348,7 +348,7 @@ impl ChunkServer {
 
     /// [`ChunkServer::serve`] for a standby, which neither waits for a chunk nor reports it as missing.
     async fn serve_if_stored(&self, reader: &ReadRequest, name: ChunkName) -> bool {
-        let _timer = crate::counters::WORK.start("download");
+        let _timer = crate::state::counters::WORK.start("download");
         if let Some(is_sent) = self.serve_blocks(reader, name).await {
             return is_sent;
         }

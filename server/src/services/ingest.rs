@@ -5,9 +5,9 @@
 //! partition's ingest position.
 
 use crate::error::ServerError;
-use crate::last_record;
-use crate::packs::{IngestPosition, Packs, VerifiedChunk};
-use crate::traffic::{Flow, Traffic};
+use crate::state::last_record;
+use crate::state::traffic::{Flow, Traffic};
+use crate::storage::packs::{IngestPosition, Packs, VerifiedChunk};
 use proto::chunk::{ChunkName, verify_chunk_blocks};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;

@@ -9,12 +9,12 @@ mod tickets;
 
 pub(crate) use tickets::share_login;
 
-use crate::health::Health;
-use crate::live::LiveConsumer;
-use crate::own_records::OwnRecords;
-use crate::query::{LoginState, Query, QuerySender, UserHome};
-use crate::routing::Router;
-use crate::stale::StaleFilter;
+use crate::services::placement::Placement;
+use crate::services::stale::StaleFilter;
+use crate::state::health::Health;
+use crate::state::live::LiveConsumer;
+use crate::state::own_records::OwnRecords;
+use crate::state::query::{LoginState, Query, QuerySender, UserHome};
 use audit::Audit;
 use kfs_machine::effect::Verdict;
 use kfs_machine::{Scope, StoredUser};
@@ -33,6 +33,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
+
+/// The oldest [`LoginRequest::PROTOCOL`] that this server supports. It also admits the clients that name none.
+const MIN_PROTOCOL: u32 = 1;
 
 /// Further logins wait in the topic.
 const MAX_CONCURRENT_LOGINS: usize = 64;
@@ -86,7 +89,7 @@ pub(crate) struct Logins {
     pub cluster: Arc<ClusterKey>,
     pub own: Arc<OwnRecords>,
     pub queries: QuerySender,
-    pub router: Arc<Router>,
+    pub placement: Arc<Placement>,
     pub health: Arc<Health>,
     pub attempts: Arc<Attempts>,
     pub epoch: Epoch,
@@ -102,7 +105,7 @@ struct Service {
     cluster: Arc<ClusterKey>,
     own: Arc<OwnRecords>,
     queries: QuerySender,
-    router: Arc<Router>,
+    placement: Arc<Placement>,
     health: Arc<Health>,
     attempts: Arc<Attempts>,
     epoch: Epoch,
@@ -115,11 +118,12 @@ struct Service {
 
 /// Serves logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
-    let Logins { log, cluster, own, queries, router, health, attempts, epoch, mut requests, clock, is_active } = logins;
+    let Logins { log, cluster, own, queries, placement, health, attempts, epoch, mut requests, clock, is_active } =
+        logins;
     let succeeded = Mutex::new(LruCache::new(MAX_SUCCEEDED_LOGINS));
     let audit = Audit::default();
     let service =
-        Arc::new(Service { log, cluster, own, queries, router, health, attempts, epoch, clock, succeeded, audit });
+        Arc::new(Service { log, cluster, own, queries, placement, health, attempts, epoch, clock, succeeded, audit });
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_LOGINS));
     let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
@@ -153,7 +157,12 @@ impl Service {
             }
         };
         let reply = match request.body {
-            LoginRequest::Start { user, credential, ke1 } => self.start(header.sender, user, credential, &ke1).await,
+            LoginRequest::Start { protocol: Some(protocol), .. } if protocol < MIN_PROTOCOL => {
+                Some(LoginReply::Upgrade)
+            }
+            LoginRequest::Start { user, credential, ke1, .. } => {
+                self.start(header.sender, user, credential, &ke1).await
+            }
             LoginRequest::Finish { half_state, ke1, ke3 } => self.finish(header.sender, &half_state, &ke1, &ke3).await,
         };
         // Without a reply, the client retries.
@@ -234,9 +243,11 @@ impl Service {
             }
         };
         let user = UserName::new(&done.user).ok()?;
-        let LoginState { home: Some(home), is_disabled, .. } = self.login_state(&user).await? else {
+        let LoginState { home: Some(home), is_disabled, machine_version, .. } = self.login_state(&user).await? else {
             return Some(LoginReply::Refused);
         };
+        // A client gives up on a version that is too low, so let it retry until the raise is complete.
+        let machine_version = machine_version?;
         let Some(found) = home.user.credential(&done.credential) else { return Some(LoginReply::Refused) };
         if version(&found.record) != done.credential_version {
             tracing::info!("a login of {user} failed: the {} changed during the login", done.credential);
@@ -263,8 +274,8 @@ impl Service {
         if is_disabled {
             return Some(LoginReply::Refused);
         }
-        let partitions = self.router.assign(done.session).await;
-        self.grant(&done, home, wrapped, partitions)
+        let partitions = self.placement.assign(done.session);
+        self.grant(&done, home, wrapped, partitions, machine_version)
             .inspect_err(|error| tracing::error!("cannot reply to the login of {user}: {error}"))
             .ok()
     }
@@ -276,6 +287,7 @@ impl Service {
         home: UserHome,
         wrapped: Vec<u8>,
         (replies_partition, bulk_partition): (u32, u32),
+        machine_version: u32,
     ) -> Result<LoginReply, proto::seal::SealError> {
         let UserHome { user, log_time, volatile } = home;
         let StoredUser { name, uid, gid, namespace, partition, public_key, namespace_keys, seen, .. } = user;
@@ -299,6 +311,7 @@ impl Service {
             // The recovery key's copies are of no use to the user.
             namespace_keys: namespace_keys.into_iter().filter(|key| key.recipient == public_key).collect(),
             server_time_ms: self.clock.now_ms(),
+            machine_version: Some(machine_version),
             ..tickets::issue(&self.cluster, &ticket, &scope, volatile)?
         };
         Ok(LoginReply::Done { sealed: reply.seal(&done.session_secret.login_key())? })

@@ -10,9 +10,9 @@ mod damage;
 pub(crate) mod unused;
 
 use crate::error::ServerError;
-use crate::ingest;
-use crate::packs::{PackError, Packs, Scrubber};
-use crate::query::{Query, QuerySender};
+use crate::services::ingest;
+use crate::state::query::{Query, QuerySender};
+use crate::storage::packs::{PackError, Packs, Scrubber};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use kfs_machine::quotes_over;

@@ -4,17 +4,19 @@ mod backlog;
 mod storage;
 mod trimming;
 
-use crate::counters::{EARLY_EXPIRY, TRAFFIC, expiry_label};
-use crate::query::{Probe, Progress};
-use crate::unreadable::UnreadableFile;
+use crate::state::counters::{EARLY_EXPIRY, TRAFFIC, expiry_label};
+use crate::state::query::{Probe, Progress};
+use crate::storage::unreadable::UnreadableFile;
 use backlog::Backlog;
+use kfs_base::metrics::{Counter, Endpoint, Scrape, Source};
+use kfs_base::mutex::lock;
+use kfs_kafka::KafkaSettings;
+use kfs_kafka::sockets::incidents;
+use kfs_kafka::view::faults;
+use kfs_kafka::view::faults::Fault;
 use kfs_machine::Problem;
 use proto::log::Log;
-use proto::log::kafka::faults::{self, Fault};
-use proto::log::kafka::{KafkaSettings, incidents};
 use proto::message::{DiskSpace, ExpiryReason};
-use proto::metrics::{Counter, Endpoint, Scrape, Source};
-use proto::mutex::lock;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -112,9 +114,9 @@ impl Source for ServerMetrics {
         if let Some((_, backlog)) = self.server.get() {
             backlog.collect(scrape);
         }
-        scrape.kafka_faults();
+        kfs_kafka::metrics::collect(scrape);
         scrape.disks(&storage::disks(&self.data));
-        crate::backup_age::collect(&self.data, scrape);
+        crate::storage::backup_age::collect(&self.data, scrape);
     }
 
     fn health(&self) -> Option<Result<&'static str, &'static str>> {

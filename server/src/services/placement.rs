@@ -6,29 +6,25 @@
 
 mod usage;
 
-use crate::query::{Query, QuerySender};
-use crate::sessions::Sessions;
-use crate::sessions::share_of;
-use kfs_machine::Feature;
+use crate::state::sessions::Sessions;
+use crate::state::sessions::share_of;
 use kfs_machine::effect::Peer;
 use proto::SessionId;
 use proto::frame::{Frame, Kind};
 use proto::log::{Layout, Log, LogError, Topic};
 use proto::message::PartialDownload;
 use proto::seal::{Context, Direction, Head, random, seal};
-use proto::task::{offload, spawn};
+use proto::task::offload;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use usage::{Choices, Route, Usage};
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// A new partition is assigned only after this many polls have found it, so that the other servers know it too.
 const SIGHTINGS: usize = 3;
-const MAX_PENDING_MOVES: usize = 64;
 
 /// The partitions of `bulk` that only backups, bootstraps and repairs use. Older servers accept these numbers too.
 pub(crate) fn state_copy_partitions(layout: Layout) -> Range<u32> {
@@ -36,22 +32,19 @@ pub(crate) fn state_copy_partitions(layout: Layout) -> Range<u32> {
     count - count.div_ceil(16)..count
 }
 
-pub(crate) struct Router {
+pub(crate) struct Placement {
     log: Arc<dyn Log>,
     layout: Layout,
     sessions: Arc<Sessions>,
-    queries: QuerySender,
     /// Kafka's latest partition counts, newest first.
     counts: Mutex<VecDeque<u32>>,
     usage: Mutex<Usage>,
-    moves: Arc<Semaphore>,
 }
 
-impl Router {
-    pub fn new(log: Arc<dyn Log>, layout: Layout, sessions: Arc<Sessions>, queries: QuerySender) -> Arc<Router> {
+impl Placement {
+    pub fn new(log: Arc<dyn Log>, layout: Layout, sessions: Arc<Sessions>) -> Arc<Placement> {
         let (counts, usage) = Default::default();
-        let moves = Arc::new(Semaphore::new(MAX_PENDING_MOVES));
-        Arc::new(Router { log, layout, sessions, queries, counts, usage, moves })
+        Arc::new(Placement { log, layout, sessions, counts, usage })
     }
 
     /// Follows Kafka's partition counts until the runtime ends.
@@ -78,20 +71,19 @@ impl Router {
     }
 
     /// The partitions of `replies` and `bulk` for a new session.
-    pub async fn assign(&self, session: SessionId) -> (u32, u32) {
-        let (base, grown) = (self.layout.reply_partitions(), self.assignable());
-        let count = if grown > base && self.is_upgraded().await { grown } else { base };
+    pub fn assign(&self, session: SessionId) -> (u32, u32) {
+        let choices = self.choices(self.assignable());
         // A share uses the consumers of its home session.
         let homes = self.sessions.peers().into_iter().filter(|peer| share_of(peer.session).is_none());
         let live =
             homes.map(|peer| (peer.session, Route { replies: peer.replies_partition, bulk: peer.bulk_partition }));
-        let route = lock(&self.usage).assign(session, live.collect(), &self.choices(count), Instant::now());
+        let route = lock(&self.usage).assign(session, live.collect(), &choices, Instant::now());
         (route.replies, route.bulk)
     }
 
     /// Takes an authenticated read request, and returns the partition for its chunks. `None` if the partition is
     /// unknown: failed appends would make this server resign.
-    pub fn route(self: &Arc<Self>, frame: &Frame, peer: &Peer, request: &PartialDownload) -> Option<u32> {
+    pub fn route(&self, frame: &Frame, peer: &Peer, request: &PartialDownload) -> Option<u32> {
         let count = lock(&self.counts).front().copied().unwrap_or(0).max(self.layout.reply_partitions());
         if request.bulk_partition.is_some_and(|partition| partition >= count) {
             return None;
@@ -99,22 +91,13 @@ impl Router {
         let partition = request.bulk_partition.unwrap_or(peer.bulk_partition);
         if !request.chunks.is_empty() {
             lock(&self.usage).downloaded(peer.session, partition, Instant::now());
-        } else if request.bulk_partition.is_some()
-            && let Ok(permit) = self.moves.clone().try_acquire_owned()
-        {
-            let (router, frame, peer) = (self.clone(), frame.clone(), peer.clone());
-            spawn(async move {
-                router.rebalance(&frame, &peer, partition).await;
-                drop(permit);
-            });
+        } else if request.bulk_partition.is_some() {
+            self.rebalance(frame, peer, partition);
         }
         Some(partition)
     }
 
-    async fn rebalance(&self, request: &Frame, peer: &Peer, partition: u32) {
-        if !self.is_upgraded().await {
-            return;
-        }
+    fn rebalance(&self, request: &Frame, peer: &Peer, partition: u32) {
         let choices = self.choices(self.assignable());
         let Some(target) = lock(&self.usage).rebalance(peer.session, partition, &choices, Instant::now()) else {
             return;
@@ -136,10 +119,6 @@ impl Router {
 
     fn choices(&self, count: u32) -> Choices {
         Choices { count, reserved: state_copy_partitions(self.layout), first: u32::from_le_bytes(random()) % count }
-    }
-
-    async fn is_upgraded(&self) -> bool {
-        self.queries.send(Query::MachineVersion).await.is_some_and(|version| Feature::Routing.is_in(version))
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! After an outage, replies to that backlog would delay the requests that clients still wait for.
 
+use kfs_kafka::connection::Lag;
 use proto::log::Record;
-use proto::log::connection::Lag;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -5,11 +5,11 @@
 //! reads all content and verifies every hash. It needs about 150 MB of memory per TiB of content for chunk names, plus
 //! about 300 bytes for each file of the largest namespace.
 
-use crate::data::{DataDir, salvage};
-use crate::disk::Disk;
 use crate::error::ServerError;
-use crate::packs::PacksReport;
-use crate::store::PartitionStore;
+use crate::storage::data::{DataDir, salvage};
+use crate::storage::disk::Disk;
+use crate::storage::packs::PacksReport;
+use crate::storage::store::PartitionStore;
 use kfs_machine::Machine;
 use kfs_machine::check::{StateReport, Violations, check as check_state};
 use proto::chunk::ChunkName;
@@ -92,8 +92,14 @@ pub(crate) fn check_except(
     referenced.sort_unstable();
     let twice = referenced.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
     referenced.dedup();
-    report.packs =
-        crate::packs::check_with_bucket(&data.packs(), cluster.id().0, disk, bucket, &referenced, is_verified)?;
+    report.packs = crate::storage::packs::check_with_bucket(
+        &data.packs(),
+        cluster.id().0,
+        disk,
+        bucket,
+        &referenced,
+        is_verified,
+    )?;
     report.packs.violations.check(twice.is_none(), || {
         format!("two namespaces refer to the chunk {}", twice.map_or_else(String::new, |name| name.to_string()))
     });

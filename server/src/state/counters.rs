@@ -1,7 +1,7 @@
 //! The metrics that the server's parts update. The module `metrics` serves them.
 
+use kfs_base::metrics::{Counter, Latency};
 use proto::message::ExpiryReason;
-use proto::metrics::{Counter, Latency};
 
 pub static WORK: Latency = Latency::new("kfs_server_work_seconds", "kind", "Duration of the server's work items.");
 pub static REPLIES: Counter = Counter::new("kfs_server_replies_total", "result", "Replies to client requests.");

@@ -4,7 +4,7 @@
 //! partition that fails [`STRIKES`] checks in a row is a [`Fault`]. A round starts only when the server has read its
 //! own heartbeat and has a standby. An outage of all of Kafka therefore causes no fault.
 
-use crate::packs::Packs;
+use crate::storage::packs::Packs;
 use kfs_machine::Problem;
 use proto::log::{Appended, Log, LogError, Record, Topic};
 use proto::task::offload;

@@ -1,7 +1,7 @@
 //! Consumes short-lived requests, such as logins and downloads, from a topic's end and through outages. Clients retry
 //! the requests that it misses.
 
-use crate::health::Health;
+use crate::state::health::Health;
 use proto::frame::Frame;
 use proto::log::{Consumer, Layout, Log, LogError, Record, Start, Topic};
 use proto::task::offload;

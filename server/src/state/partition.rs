@@ -2,9 +2,9 @@
 //! checkpoint are due.
 
 use crate::error::ServerError;
-use crate::last_record;
-use crate::packs::CheckpointBoundary;
-use crate::store::{Checkpoint, FrozenRows, PartitionStore, StoreError, WrittenCheckpoint};
+use crate::state::last_record;
+use crate::storage::packs::CheckpointBoundary;
+use crate::storage::store::{Checkpoint, FrozenRows, PartitionStore, StoreError, WrittenCheckpoint};
 use crate::text::panic_reason;
 use bytes::Bytes;
 use kfs_machine::effect::{Applied, Effect};
@@ -90,7 +90,6 @@ impl PendingCheckpoint {
 /// A partition's state at one offset, for reading outside the apply loop.
 pub struct Fork {
     pub rows: PartitionStore,
-    pub version: u32,
     pub epoch: Epoch,
     next_offset: u64,
     last_hash: Option<[u8; 32]>,
@@ -263,7 +262,6 @@ impl Partition {
     pub fn fork(&self) -> Result<Fork, StoreError> {
         Ok(Fork {
             rows: self.store.fork()?,
-            version: self.machine.version(),
             epoch: self.machine.epoch(),
             next_offset: self.next_offset,
             last_hash: self

@@ -5,10 +5,10 @@ mod probe;
 pub(crate) use probe::{Offsets, Probe, Progress};
 
 use crate::error::ServerError;
-use crate::partition::Fork;
-use crate::report::Storage;
-use crate::store::WrittenCheckpoint;
-use crate::store::state_copy::StoreReader;
+use crate::state::partition::Fork;
+use crate::state::report::Storage;
+use crate::storage::store::WrittenCheckpoint;
+use crate::storage::store::state_copy::StoreReader;
 use bytes::Bytes;
 use kfs_machine::StoredUser;
 use proto::chunk::ChunkName;
@@ -52,7 +52,6 @@ pub(crate) enum Query {
         have_failed: bool,
         reply: oneshot::Sender<()>,
     },
-    MachineVersion(oneshot::Sender<u32>),
     User {
         user: UserName,
         reply: oneshot::Sender<LoginState>,
@@ -101,6 +100,8 @@ pub(crate) struct LoginState {
     /// `None` if there is no such user.
     pub home: Option<UserHome>,
     pub is_disabled: bool,
+    /// `None` while the cluster's version is being raised.
+    pub machine_version: Option<u32>,
 }
 
 /// A user, and the partition where its namespace lives.

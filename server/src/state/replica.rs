@@ -64,7 +64,7 @@ pub struct ReplicaTiming {
     pub silence_ms: u64,
     /// The failover timeout of an idle cluster. It must exceed `idle_heartbeat_ms`.
     pub idle_silence_ms: u64,
-    /// The log is trimmed, silent servers are deregistered and the version is raised at most this often.
+    /// The log is trimmed and silent servers are deregistered at most this often.
     pub upkeep_every_ms: u64,
     /// A server whose checkpoints have not advanced for this long is deregistered.
     pub deregister_after_ms: u64,

@@ -1,6 +1,6 @@
 //! What a server reports to commands and metrics about its users.
 
-use crate::unreadable::UnreadableFile;
+use crate::storage::unreadable::UnreadableFile;
 use kfs_machine::StoredUsage;
 use proto::message::UserName;
 use proto::{Ino, NamespaceId, SessionId};

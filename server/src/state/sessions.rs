@@ -1,6 +1,6 @@
 //! The sessions that the apply loop has opened, for the tasks beside it.
 
-use crate::traffic::Traffic;
+use crate::state::traffic::Traffic;
 use kfs_machine::effect::Peer;
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;

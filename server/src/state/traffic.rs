@@ -1,6 +1,6 @@
 //! Counts the recent traffic of each live session, and remembers its client's version. None of this is replicated.
 
-use crate::counters::TRAFFIC;
+use crate::state::counters::TRAFFIC;
 use proto::SessionId;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};

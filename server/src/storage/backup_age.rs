@@ -1,7 +1,8 @@
 //! The times of the last backups, kept in the data directory so that their metric survives a restart.
 
-use proto::metrics::Scrape;
-use proto::small_file::{self, Survives};
+use kfs_base::metrics::Scrape;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};

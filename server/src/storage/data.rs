@@ -22,15 +22,17 @@ mod checksums;
 pub(crate) mod key;
 pub(crate) mod salvage;
 
-pub use crate::data_error::DataError;
+pub use crate::storage::data_error::DataError;
 
-use crate::data_error::{FORMAT, REPAIR_IDENTITY};
-use crate::packs;
-use crate::s3::{self, Bucket, Location, S3Error};
+use crate::storage::data_error::{FORMAT, REPAIR_IDENTITY};
+use crate::storage::packs;
+use crate::storage::s3;
+use crate::storage::s3::{Bucket, Location, S3Error};
 use crate::text::unhex;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use proto::keys::{ClusterKey, KeyFileError, KeyPair, PublicKey};
 use proto::log::Layout;
-use proto::small_file::{self, Survives};
 use proto::{Epoch, ServerId};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -369,6 +371,9 @@ impl DataDir {
 
     /// Records that all partitions have checkpointed the new epoch.
     pub(crate) fn end_epoch(&self) -> Result<(), DataError> {
+        if self.is_restored() {
+            self.remove_marker(RESTORED)?;
+        }
         self.remove_marker("epoch.begun")?;
         key::unmark(self)
     }
@@ -397,7 +402,8 @@ impl DataDir {
 
     /// Writes the `epoch` file for administration commands. The file is replaced atomically.
     pub(crate) fn note_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
-        if self.is_restored() {
+        // If the start of an epoch is interrupted, the next attempt must still know of the restore.
+        if self.unfinished_epoch()?.is_none() && self.is_restored() {
             self.remove_marker(RESTORED)?;
         }
         let file = self.path.join("epoch");

@@ -37,12 +37,12 @@ pub use check::{PacksReport, check};
 pub use index::CheckpointBoundary;
 pub(crate) use index::FILE as INDEX_FILE;
 pub(crate) use scrubber::Scrubber;
+pub use state_copy::NeededChunks;
 pub(crate) use state_copy::SpareUploads;
-pub use state_copy::{NeededChunks, reuse};
 
-use crate::disk::{Disk, Outlook, Wait};
-use crate::s3::Bucket;
-use crate::unreadable::UnreadableFile;
+use crate::storage::disk::{Disk, Outlook, Wait};
+use crate::storage::s3::Bucket;
+use crate::storage::unreadable::UnreadableFile;
 use buffers::{Buffers, IndexTask};
 use bytes::Bytes;
 use garbage::CheckpointedBoundaries;
@@ -79,7 +79,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum PackError {
     #[error("cannot {tried} the pack index {path}: {reason}")]
     Index { tried: &'static str, path: String, reason: String },
-    #[error("the pack index {path} is damaged: {reason}; {}", crate::disk::verified::REPAIR)]
+    #[error("the pack index {path} is damaged: {reason}; {}", crate::storage::disk::verified::REPAIR)]
     IndexDamaged { path: String, reason: String },
     #[error("cannot write the pack {pack} to {objects}: {reason}")]
     Write { pack: u64, objects: String, reason: String },

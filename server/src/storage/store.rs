@@ -12,8 +12,8 @@ mod compaction;
 mod overlay;
 pub mod state_copy;
 
-use crate::disk::Disk;
-use crate::disk::verified::{REPAIR, is_damage};
+use crate::storage::disk::Disk;
+use crate::storage::disk::verified::{REPAIR, is_damage};
 use kfs_machine::kv::Kv;
 use overlay::{Gaps, Overlay, merge};
 use proto::Epoch;

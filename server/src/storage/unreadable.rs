@@ -1,6 +1,6 @@
 //! Finds the files that reference missing or damaged chunks.
 
-use crate::store::{PartitionStore, StoreError};
+use crate::storage::store::{PartitionStore, StoreError};
 use kfs_machine::check::files;
 use proto::chunk::ChunkName;
 use proto::message::UserName;

@@ -59,6 +59,7 @@ pub fn erase_step(txn: &mut Transaction, sessions: &Sessions, retention: &mut Re
         return;
     }
     txn.ctx.namespace = namespace;
+    tree::forget_folders(txn, namespace);
     if erase_history(txn, sessions, retention).and_then(|()| erase_entries(txn)) == Ok(true) {
         history::erase_feed(txn, STEP);
     }

@@ -2,8 +2,8 @@
 //!
 //! No file moves: the share keeps its namespace, partition, history and path. Sessions that could write stay open.
 
-use super::mirror;
 use super::shares::{self, MAX_KEY_BYTES, owned};
+use super::{memberships, owner_copy};
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::device_actions;
@@ -14,19 +14,19 @@ use crate::notice::Caller;
 use crate::quota::Quotas;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind};
-use crate::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transaction, Transferred, namespace_key};
+use crate::rows::{NamespaceRow, OwnerCopy, PolicyChange, ShareRow, Transaction, Transferred, namespace_key};
 use crate::sessions::Sessions;
 use proto::NamespaceId;
 use proto::keys::ClusterKey;
-use proto::message::{AccountRefusal, ActionKind, Member, PerResource, Resource, Role, ShareInfo, ShareTransfer};
+use proto::message::{AccountRefusal, ActionKind, Member, PerResource, Resource, Role, ShareHandover, ShareInfo};
 
 /// Checks a share transfer before its record is written. `by` is `None` for an administrator.
 pub fn check_transfer(
     cluster: &Cluster,
     kv: &mut dyn Kv,
     by: Option<&Caller>,
-    transfer: &ShareTransfer,
-    recipient: &Mirror,
+    transfer: &ShareHandover,
+    recipient: &OwnerCopy,
 ) -> Result<(), AccountRefusal> {
     transferable(&mut cluster.read_transaction(kv), by, transfer, recipient).map(drop)
 }
@@ -37,8 +37,8 @@ pub(super) fn transfer_share(
     retention: &mut Retention,
     secrets: &ClusterKey,
     by: Option<&Caller>,
-    transfer: &ShareTransfer,
-    recipient: &Mirror,
+    transfer: &ShareHandover,
+    recipient: &OwnerCopy,
 ) {
     let Ok(mut share) = transferable(txn, by, transfer, recipient) else { return };
     let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
@@ -50,7 +50,7 @@ pub(super) fn transfer_share(
         Some(caller) => shares::audit(&mut txn.results, caller, &action, &share),
         None => shares::audit(&mut txn.results, &"an administrator", &action, &share),
     }
-    mirror::apply_mirror(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
+    owner_copy::apply_owner_copy(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
 
     txn.rows.delete(&share.name_key());
     let mut keys = transfer.to.clone();
@@ -60,6 +60,8 @@ pub(super) fn transfer_share(
     (share.owner, share.owner_home) = (to.name.clone(), to.home);
     txn.rows.put(&share.name_key(), &share.namespace);
     txn.rows.reserve_path(&share);
+    // An owner pays for all of the history and decides what to purge, and so reads all of it.
+    memberships::end(txn, share.namespace, to.home);
     share.members.clone_from(&members);
     share.former.retain(|former| former.user.home != to.home);
 
@@ -101,8 +103,8 @@ fn move_usage(
 fn transferable(
     txn: &mut Transaction,
     by: Option<&Caller>,
-    transfer: &ShareTransfer,
-    recipient: &Mirror,
+    transfer: &ShareHandover,
+    recipient: &OwnerCopy,
 ) -> Result<ShareRow, AccountRefusal> {
     let share = match by {
         Some(caller) => owned(txn, caller, transfer.share)?,
@@ -114,7 +116,7 @@ fn transferable(
     if !share.is_committed && share.members.is_empty() && share.transferred.is_none() {
         return Err(AccountRefusal::Unfinished);
     }
-    let ShareTransfer { to, previous, .. } = transfer;
+    let ShareHandover { to, previous, .. } = transfer;
     let is_valid = |entry: &Member| {
         (entry.role, entry.key_epoch) == (Role::Writer, share.key_epoch) && entry.key.len() <= MAX_KEY_BYTES
     };
@@ -155,8 +157,8 @@ fn transferable(
     Ok(share)
 }
 
-fn check_quota(txn: &mut Transaction, share: NamespaceId, recipient: &Mirror) -> Result<(), AccountRefusal> {
-    let Mirror { home, settings, used_elsewhere } = *recipient;
+fn check_quota(txn: &mut Transaction, share: NamespaceId, recipient: &OwnerCopy) -> Result<(), AccountRefusal> {
+    let OwnerCopy { home, settings, used_elsewhere } = *recipient;
     if txn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
         return Err(AccountRefusal::TooManyShares);
     }
@@ -173,7 +175,7 @@ fn check_quota(txn: &mut Transaction, share: NamespaceId, recipient: &Mirror) ->
     if fits { Ok(()) } else { Err(AccountRefusal::QuotaExceeded) }
 }
 
-fn members_after(share: &ShareRow, transfer: &ShareTransfer) -> Vec<Member> {
+fn members_after(share: &ShareRow, transfer: &ShareHandover) -> Vec<Member> {
     let others = share.members.iter().filter(|member| member.user.home != transfer.to.entry.user.home);
     others.chain(&transfer.previous).cloned().collect()
 }

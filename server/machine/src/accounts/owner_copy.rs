@@ -8,7 +8,7 @@ use crate::kv::Kv;
 use crate::quota::Quotas;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind, namespaces_after};
-use crate::rows::{Mirror, NamespaceRow, OwnerSettings, Transaction, namespace_key};
+use crate::rows::{NamespaceRow, OwnerCopy, OwnerSettings, Transaction, namespace_key};
 use crate::sessions::Sessions;
 use crate::{history, tree};
 use proto::NamespaceId;
@@ -20,12 +20,12 @@ pub struct OwnerState {
     pub settings: OwnerSettings,
     /// The usage without root directories, which every partition would count again.
     pub used: PerResource<u64>,
-    pub mirror: Option<Mirror>,
+    pub owner_copy: Option<OwnerCopy>,
 }
 
-/// Up to `limit` homes above `start` that have a mirror in this partition.
-pub fn mirrored_homes(kv: &mut dyn Kv, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
-    namespaces_after(kv, kind::MIRROR, start, limit)
+/// Up to `limit` homes above `start` that have an owner copy in this partition.
+pub fn copied_homes(kv: &mut dyn Kv, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+    namespaces_after(kv, kind::OWNER_COPY, start, limit)
 }
 
 pub fn owner_state(cluster: &Cluster, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
@@ -39,29 +39,29 @@ pub fn owner_state(cluster: &Cluster, kv: &mut dyn Kv, home: NamespaceId) -> Own
     OwnerState {
         settings,
         used: PerResource::of(|of| own[of].saturating_add(shared[of])),
-        mirror: txn.rows.mirror(home),
+        owner_copy: txn.rows.owner_copy(home),
     }
 }
 
-pub(super) fn apply_mirror(
+pub(super) fn apply_owner_copy(
     txn: &mut Transaction,
     sessions: &mut Sessions,
     quotas: &mut Quotas,
     retention: &mut Retention,
     secrets: &ClusterKey,
-    mirror: &Mirror,
+    owner_copy: &OwnerCopy,
 ) {
-    let Mirror { home, settings, .. } = *mirror;
+    let OwnerCopy { home, settings, .. } = *owner_copy;
     tree::ensure_root(txn, home, txn.ctx.time);
     if !is_local(txn.ctx.at.partition, secrets, home)
-        && txn.rows.mirror(home).is_none_or(|old| old.settings != settings)
+        && txn.rows.owner_copy(home).is_none_or(|old| old.settings != settings)
     {
         if let Some(decision) = settings.quota_decision {
             quotas.set_quota(txn, sessions, home, settings.quota, decision);
         }
         retention.enforce_policy(txn, home, settings.policy);
     }
-    txn.rows.put(&key(kind::MIRROR, home).done(), mirror);
+    txn.rows.put(&key(kind::OWNER_COPY, home).done(), owner_copy);
 }
 
 /// Whether the namespace belongs to `partition`.

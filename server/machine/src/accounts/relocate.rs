@@ -14,7 +14,6 @@ use proto::message::{CopyPass, Lease, LockOp, Op, Outcome, Refusal, Relocate, Re
 use proto::{Epoch, Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 const MAX_PER_NAMESPACE: usize = 8;
 
@@ -78,7 +77,7 @@ impl Relocations {
         results: &[Result<Outcome, Refusal>],
     ) {
         let trees = &mut self.0;
-        trees.extract_if(inodes_of(txn.ctx.namespace), |dir, _| !txn.rows.exists(*dir)).for_each(drop);
+        trees.extract_if(Ino::all_of(txn.ctx.namespace), |dir, _| !txn.rows.exists(*dir)).for_each(drop);
         if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (request.modifier(), results)
             && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(txn.rows.share(pass.share))
         {
@@ -111,7 +110,7 @@ impl Relocations {
         if tree.stage == Stage::Changed || tree.epoch != txn.ctx.at.epoch || request.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked = locks.files().range(inodes_of(txn.ctx.namespace)).any(|(ino, _)| tree.contains(txn, *ino));
+        let is_locked = locks.files().range(Ino::all_of(txn.ctx.namespace)).any(|(ino, _)| tree.contains(txn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 
@@ -162,7 +161,7 @@ impl Relocations {
     /// Flags the guarded trees that contain a `named` inode as changed. It must run before the request, which may move
     /// that inode out of the tree.
     pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, txn: &mut Transaction, named: impl Fn() -> I) {
-        for (_, tree) in self.0.range_mut(inodes_of(txn.ctx.namespace)) {
+        for (_, tree) in self.0.range_mut(Ino::all_of(txn.ctx.namespace)) {
             if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(txn, ino)) {
                 (tree.stage, tree.linked) = (Stage::Changed, BTreeSet::new());
             }
@@ -182,7 +181,7 @@ impl Relocations {
     }
 
     fn of(&self, namespace: NamespaceId) -> impl Iterator<Item = &Relocation> {
-        self.0.range(inodes_of(namespace)).map(|(_, tree)| tree)
+        self.0.range(Ino::all_of(namespace)).map(|(_, tree)| tree)
     }
 }
 
@@ -196,8 +195,4 @@ impl Relocation {
 pub(super) fn is_within(txn: &mut Transaction, ino: Ino, dir: Ino) -> bool {
     let parent = |ino: &Ino| txn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
     std::iter::successors(Some(ino), parent).any(|above| above == dir)
-}
-
-fn inodes_of(namespace: NamespaceId) -> RangeInclusive<Ino> {
-    Ino::new(namespace, 0)..=Ino::new(namespace, (1 << Ino::COUNTER_BITS) - 1)
 }

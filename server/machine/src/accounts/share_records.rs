@@ -1,20 +1,20 @@
 //! The server records and administrators' requests that manage shares, from machine version 3.
 
-use super::shares::{self, check_empty, owned, with_members};
-use super::{mirror, transfer};
+use super::shares::{self, check_empty, owned, owned_at, with_members};
+use super::{handover, owner_copy};
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::kv::Kv;
 use crate::notice::Caller;
 use crate::retention::Retention;
 use crate::rows::shares::{key, kind};
-use crate::rows::{Mirror, ShareRow, Transaction};
+use crate::rows::{OwnerCopy, ShareRow, Transaction};
 use crate::sessions;
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::keys::{ClusterKey, PublicKey};
 use proto::message::{
-    AccountRefusal, AccountRequest, Member, PerResource, Role, SealedNamespaceKey, ShareInfo, ShareTransfer, UserKey,
+    AccountRefusal, AccountRequest, Member, PerResource, Role, SealedNamespaceKey, ShareHandover, ShareInfo, UserKey,
     UserName,
 };
 use serde::{Deserialize, Serialize};
@@ -22,22 +22,14 @@ use serde::{Deserialize, Serialize};
 /// A change to a share. It has no reply: the active server repeats the record until the state shows the change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ShareRecord {
-    /// `SetMembers` or `DeleteShare` from an owner whose home is in another partition.
-    Forward {
-        caller: Caller,
-        request: AccountRequest,
-    },
+    /// `SetMembers`, `AmendShare` or `DeleteShare` from an owner whose home is in another partition.
+    Forward { caller: Caller, request: AccountRequest },
     /// Gives the share a new owner. `by` is `None` for an administrator.
-    Transfer {
-        by: Option<Caller>,
-        transfer: Box<ShareTransfer>,
-        recipient: Mirror,
-    },
+    Transfer { by: Option<Caller>, transfer: Box<ShareHandover>, recipient: OwnerCopy },
     /// An administrator deletes a share with everything in it.
-    Destroy {
-        share: NamespaceId,
-    },
-    Mirror(Mirror),
+    Destroy { share: NamespaceId },
+    #[serde(rename = "Mirror")]
+    OwnerCopy(OwnerCopy),
 }
 
 pub type ShareResult = Result<ShareResponse, AccountRefusal>;
@@ -97,8 +89,9 @@ pub fn check_forward(
     let txn = &mut cluster.read_transaction(kv);
     match request {
         AccountRequest::SetMembers { share, version, key_epoch, members } => {
-            with_members(owned(txn, caller, *share)?, *version, *key_epoch, members).map(drop)
+            with_members(owned_at(txn, caller, *share, *version)?, *key_epoch, members).map(drop)
         }
+        AccountRequest::AmendShare { share, version, .. } => owned_at(txn, caller, *share, *version).map(drop),
         AccountRequest::DeleteShare { share } => owned(txn, caller, *share).and_then(|share| check_empty(txn, &share)),
         _ => Err(AccountRefusal::Invalid),
     }
@@ -118,12 +111,17 @@ pub fn share_record(
             drop(shares::change_share(txn, clients, retention, caller, request))
         }
         ShareRecord::Transfer { by, transfer, recipient } => {
-            transfer::transfer_share(txn, clients, retention, secrets, by.as_ref(), transfer, recipient)
+            handover::transfer_share(txn, clients, retention, secrets, by.as_ref(), transfer, recipient)
         }
         ShareRecord::Destroy { share } => destroy_share(txn, clients, *share),
-        ShareRecord::Mirror(mirror) => {
-            mirror::apply_mirror(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, mirror)
-        }
+        ShareRecord::OwnerCopy(owner_copy) => owner_copy::apply_owner_copy(
+            txn,
+            &mut clients.sessions,
+            &mut clients.quotas,
+            retention,
+            secrets,
+            owner_copy,
+        ),
     }
     txn.results.reset_request();
 }
@@ -134,6 +132,7 @@ fn destroy_share(txn: &mut Transaction, clients: &mut Clients, namespace: Namesp
     let Some(mut share) = txn.rows.share(namespace) else { return };
     shares::audit(&mut txn.results, &"an administrator", "deleted", &share);
     txn.rows.delete(&share.name_key());
+    txn.rows.delete_if_present(&key(kind::LIMIT, namespace).done());
     // Reserve the path, since links to it remain. A synced folder would mistake a new share there for this share with
     // all files deleted.
     if share.is_committed && share.path_holder(txn.rows.kv()).is_none() {

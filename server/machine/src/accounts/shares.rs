@@ -3,7 +3,7 @@
 //! A share, its member list and its creator's home are in one partition. A change of members and the end of the
 //! affected sessions are therefore one step, and the quota needs coordination only after a transfer.
 
-use super::AccountResult;
+use super::{AccountResult, memberships};
 use crate::clients::Clients;
 use crate::device_actions;
 use crate::features::Feature;
@@ -16,7 +16,8 @@ use crate::sessions::{self, Sessions};
 use crate::{history, tree};
 use proto::keys::{ClusterKey, ShareSecret};
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, ActionKind, HistoryRequest, Member, Role, ShareInfo, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, ActionKind, HistoryRequest, Member, Role, ShareChange, ShareInfo,
+    UserName,
 };
 use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::BTreeSet;
@@ -74,6 +75,9 @@ pub fn change_share(
         AccountRequest::SetMembers { share, version, key_epoch, members } => {
             set_members(txn, clients, owner, *share, *version, *key_epoch, members)
         }
+        AccountRequest::AmendShare { share, version, change } => {
+            amend_share(txn, clients, owner, *share, *version, change)
+        }
         AccountRequest::DeleteShare { share } => delete_share(txn, clients, retention, owner, *share),
         _ => Err(AccountRefusal::Invalid),
     }
@@ -88,7 +92,7 @@ fn set_members(
     key_epoch: u32,
     members: &[Member],
 ) -> AccountResult {
-    let (share, members) = with_members(owned(txn, owner, share)?, version, key_epoch, members)?;
+    let (share, members) = with_members(owned_at(txn, owner, share, version)?, key_epoch, members)?;
     for Member { user, role, .. } in share.members.iter().filter(|old| !contains(&members, old)) {
         audit(&mut txn.results, owner, &format!("removed {} from", user.name), &share);
         let action = ActionKind::ChangedMember { user: user.name.clone(), from: Some(*role), to: None };
@@ -105,7 +109,29 @@ fn set_members(
             device_actions::record(txn, owner, Some(&share), action);
         }
     }
+    for new in members.iter().filter(|new| !contains(&share.members, new)) {
+        memberships::begin(txn, share.namespace, new.user.home);
+    }
     replace_members(txn, clients, share, members);
+    Ok(AccountResponse::Done)
+}
+
+fn amend_share(
+    txn: &mut Transaction,
+    clients: &mut Clients,
+    owner: &Caller,
+    share: NamespaceId,
+    version: Position,
+    change: &ShareChange,
+) -> AccountResult {
+    let share = ShareRow { version: txn.ctx.at, ..owned_at(txn, owner, share, version)? };
+    match change {
+        ShareChange::Limit(bytes) => {
+            clients.quotas.set_share_limit(txn, &mut clients.sessions, share.namespace, *bytes)
+        }
+        ShareChange::Confirm(users) => memberships::confirm(txn, owner, &share, users),
+    }
+    save_share(txn, &share);
     Ok(AccountResponse::Done)
 }
 
@@ -150,7 +176,9 @@ fn delete_share(
     }
     check_empty(txn, &share)?;
     txn.rows.delete(&share.name_key());
+    txn.rows.delete_if_present(&key(kind::LIMIT, namespace).done());
     txn.rows.release_path(&share);
+    tree::forget_folder(txn, share.creator().1, namespace);
     let share = ShareRow { is_deleted: true, ..share };
     save_share(txn, &share);
     if share.former.is_empty() {
@@ -230,9 +258,17 @@ fn create_namespace(
 }
 
 pub(super) fn replace_members(txn: &mut Transaction, clients: &mut Clients, mut share: ShareRow, members: Vec<Member>) {
+    let has_left = |old: &Member| members.iter().all(|new| new.user.home != old.user.home);
+    for old in share.members.iter().filter(|old| has_left(old)) {
+        memberships::lift_suspension(txn, share.namespace, old.user.home);
+    }
     share.former.append(&mut share.members);
     share.former.retain(|old| !contains(&members, old));
-    share.former.drain(..share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS));
+    // A former member keeps the start of its history, because its sessions can outlive the removal by a lease.
+    let excess = share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS);
+    for old in share.former.drain(..excess).filter(has_left) {
+        memberships::end(txn, share.namespace, old.user.home);
+    }
     (share.members, share.version) = (members, txn.ctx.at);
     save_share(txn, &share);
     evict_outdated(txn, clients, &share);
@@ -283,16 +319,22 @@ pub(super) fn owned(txn: &mut Transaction, caller: &Caller, share: NamespaceId) 
     txn.rows.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
 }
 
+/// [`owned`], unless the share has changed since `version`.
+pub(super) fn owned_at(
+    txn: &mut Transaction,
+    caller: &Caller,
+    share: NamespaceId,
+    version: Position,
+) -> Result<ShareRow, AccountRefusal> {
+    Some(owned(txn, caller, share)?).filter(|share| share.version == version).ok_or(AccountRefusal::Conflict)
+}
+
 /// Checks a `SetMembers` request. Returns the share with its new key generation, and its new members.
 pub(super) fn with_members(
     mut share: ShareRow,
-    version: Position,
     key_epoch: u32,
     members: &[Member],
 ) -> Result<(ShareRow, Vec<Member>), AccountRefusal> {
-    if share.version != version {
-        return Err(AccountRefusal::Conflict);
-    }
     let mut members = members.to_vec();
     if let Some(transferred) = &mut share.transferred {
         let own = &mut transferred.keys.entry;

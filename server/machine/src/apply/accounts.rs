@@ -36,7 +36,9 @@ impl Machine {
                     accounts::create_share(txn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
                 created.map(|response| if has_transfers { defer(&mut txn.results.notices) } else { response })
             }
-            AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
+            AccountRequest::SetMembers { share, .. }
+            | AccountRequest::AmendShare { share, .. }
+            | AccountRequest::DeleteShare { share }
                 if !has_transfers || accounts::is_local(self.partition, &self.secrets, *share) =>
             {
                 accounts::change_share(txn, &mut self.clients, &mut self.retention, &caller, request)

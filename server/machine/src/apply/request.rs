@@ -173,13 +173,14 @@ impl Machine {
         txn.ctx.by = id;
         txn.ctx.namespace = session.namespace;
         txn.ctx.author = self.clients.sessions.author_of(txn, id, request);
+        txn.ctx.member_home = self.clients.sessions.member_home(id);
         txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
         txn.ctx.may_have_completed = request.local || request.seen.is_some();
         txn.ctx.lineage = self.clients.uploads.referenceable_sessions(txn.ctx.now, id, &session.lineage);
         txn.ctx.payload = request.payload.clone();
         txn.ctx.request_at = request.request_at;
         txn.ctx.time = request.time;
-        txn.ctx.allowance = self.clients.quotas.allowance(&self.clients.sessions, id);
+        txn.ctx.allowance = self.clients.quotas.allowance(&mut txn.rows, &self.clients.sessions, id);
         txn.ctx.replay = self.clients.sessions.replay_context(txn, id, request);
     }
 

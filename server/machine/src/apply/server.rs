@@ -21,7 +21,7 @@ impl Machine {
         let id = RunId(header.sender);
         let is_current_epoch = header.epoch == self.cluster.epoch();
         match record {
-            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost, is_restore } => {
                 if header.number != 0 || is_current_epoch {
                     return Err(Stop::Skip("outdated epoch"));
                 }
@@ -38,6 +38,9 @@ impl Machine {
                     self.cluster.raise_version(Feature::DatedEpochs.since())?;
                 }
                 self.begin_epoch(txn, header.epoch, append_time, volatile);
+                if is_restore {
+                    accounts::suspend_members(txn);
+                }
                 self.cluster.begin_run(txn, id, server, supports);
                 return Ok(());
             }

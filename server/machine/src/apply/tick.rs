@@ -84,7 +84,7 @@ impl Machine {
         let edited_at = txn.inode(ino)?.attr.ctime;
         txn.ctx.time = txn.ctx.append_ms.map_or(edited_at, Time::from_millis);
         txn.ctx.at.index += 1;
-        let date = chrono::DateTime::from_timestamp(txn.ctx.time.secs, 0).unwrap_or_default().format("%Y-%m-%d %H%M%S");
+        let date = jiff::Timestamp::from_second(txn.ctx.time.secs).unwrap_or_default().strftime("%Y-%m-%d %H%M%S");
         let mut name = conflict_name(&old_name, &date.to_string());
         if txn.rows.dirent(dir, &name).is_some() {
             name = conflict_name(&old_name, &format!("{date} {}", txn.ctx.at.offset));

@@ -1,6 +1,6 @@
 //! Checks one namespace's history: each history row has exactly one index entry, and each entry has its row.
 
-use super::{Check, Fingerprint, References, hex, name_in};
+use super::{Check, Fingerprint, References, name_in};
 use crate::features::Feature;
 use crate::history::{Charge, HistoryIndexRow, Retained, Transition, ended, original_key, retained_prefix, row_bytes};
 use crate::rows::{ExtentRow, Timeline, table, timeline_key, try_decode};
@@ -23,7 +23,10 @@ impl Check<'_> {
                 unlisted.insert(Fingerprint::of(key));
             }
             Err(reason) => {
-                check.report.violations.add(|| format!("the row of history {} cannot be read: {reason}", hex(key)));
+                check
+                    .report
+                    .violations
+                    .add(|| format!("the row of history {} cannot be read: {reason}", hex::encode(key)));
             }
         });
         self.report.history_rows += unlisted.len() as u64;
@@ -52,10 +55,10 @@ impl Check<'_> {
                     extent => own_bytes + extent.map_or(0, |extent| u64::from(extent.len)),
                 });
                 violations.check(weight == Some(past.bytes), || {
-                    format!("history lists {} for {} bytes, which takes {weight:?}", hex(&past.key), past.bytes)
+                    format!("history lists {} for {} bytes, which takes {weight:?}", hex::encode(&past.key), past.bytes)
                 });
                 violations.check(ended(key).is_some_and(|ended| ended <= now), || {
-                    format!("the history entry {} ends in the future", hex(&past.key))
+                    format!("the history entry {} ends in the future", hex::encode(&past.key))
                 });
             });
         }
@@ -64,7 +67,7 @@ impl Check<'_> {
         if !unlisted.is_empty() {
             self.paged(&rows_prefix, |check, key, _| {
                 let is_listed = !unlisted.contains(&Fingerprint::of(key));
-                check.report.violations.check(is_listed, || format!("the history index lacks {}", hex(key)));
+                check.report.violations.check(is_listed, || format!("the history index lacks {}", hex::encode(key)));
             });
         }
         bytes + content.bytes

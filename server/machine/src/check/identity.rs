@@ -1,6 +1,6 @@
 //! Checks that the identities of files agree with their indexes, and do not outlive their inodes.
 
-use super::{Check, hex};
+use super::Check;
 use crate::history::identity::{Kind, Record, has_rows, head_key, member_key, record_key};
 use proto::Ino;
 use std::collections::BTreeMap;
@@ -9,7 +9,8 @@ impl Check<'_> {
     pub(super) fn identities(&mut self) {
         let mut records = BTreeMap::new();
         self.rows::<Record>(&Kind::Record.key().done(), |violations, key, record| {
-            violations.check(key == record_key(record.ino), || format!("the identity {} has a wrong key", hex(key)));
+            violations
+                .check(key == record_key(record.ino), || format!("the identity {} has a wrong key", hex::encode(key)));
             records.insert(record.ino, record);
         });
         for (ino, record) in &records {
@@ -21,7 +22,7 @@ impl Check<'_> {
                 let is_its_key =
                     |record: &Record| key == member_key(record.family, ino) || key == head_key(record.file);
                 violations.check(records.get(&ino).is_some_and(is_its_key), || {
-                    format!("the index row {} contradicts the identity of inode {}", hex(key), ino.0)
+                    format!("the index row {} contradicts the identity of inode {}", hex::encode(key), ino.0)
                 });
             });
         }

@@ -1,10 +1,10 @@
-//! Checks shares: their indexes, their owners' usage, and the roles of their sessions.
+//! Checks shares: their indexes and folders, their owners' usage, and the roles of their sessions.
 
 use super::{Check, u32_at};
 use crate::rows::shares::kind;
-use crate::rows::{NamespaceRow, ShareRow, table};
+use crate::rows::{InodeRow, NamespaceRow, ShareRow, inode_key, table, try_decode};
 use proto::NamespaceId;
-use proto::message::PerResource;
+use proto::message::{Folder, PerResource};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,18 @@ impl Check<'_> {
             violations.check(is_valid, || format!("session {id} has rights that its user lacks"));
         }
         self.share_usage();
+        self.folders();
+    }
+
+    fn folders(&mut self) {
+        let prefix = [table::SHARES, kind::FOLDER];
+        self.rows_with_lookups::<Folder>(&prefix, |check, key, folder| {
+            let Some(link) = folder.link() else { return };
+            let share = NamespaceId(u32_at(&key[prefix.len() + 4..]));
+            let row = check.kv.get(&inode_key(link)).and_then(|row| try_decode::<InodeRow>(&row).ok());
+            let is_valid = row.is_some_and(|row| row.attr.folder_of() == Some(share) && row.attr.nlink == 1);
+            check.report.violations.check(is_valid, || format!("the folder of share {} is not its link", share.0));
+        });
     }
 
     fn share_usage(&mut self) {

@@ -81,6 +81,12 @@ pub fn read_feed(
         {
             None
         }
+        // A member who has left and joined again may still have such a cursor.
+        FeedRequest::Changes { after, .. } | FeedRequest::ChangesAndCloses { after, .. }
+            if after.number < txn.membership().feed_number =>
+        {
+            Some(FeedResponse::Expired)
+        }
         FeedRequest::Changes { after, path, .. } | FeedRequest::ChangesAndCloses { after, path, .. } => {
             let has_closes = matches!(request, FeedRequest::ChangesAndCloses { .. });
             reject_cursor(txn, &feed, *after).or_else(|| Some(feed_page(txn, &feed, *after, path, has_closes)))
@@ -162,6 +168,10 @@ pub fn erase_feed(txn: &mut Transaction, limit: usize) {
         txn.rows.delete(&feed_key(txn.ctx.namespace));
         txn.update_timeline(|timeline| timeline.has_feed = false);
     }
+}
+
+pub fn last_change_number(txn: &mut Transaction) -> u64 {
+    txn.rows.get::<FeedRow>(&feed_key(txn.ctx.namespace)).map_or(0, |feed| feed.head.number)
 }
 
 pub(super) fn has_feed(txn: &mut Transaction) -> bool {

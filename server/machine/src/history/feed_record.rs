@@ -4,9 +4,11 @@ use super::feed::{self, ChangeRow, Detail, FeedRow, change_key, feed_key};
 use super::{feed_names, writers};
 use crate::features::Feature;
 use crate::limits::limits;
-use crate::rows::{Transaction, covering_lease, decode, encode};
+use crate::rows::{Transaction, decode, encode};
 use bytes::Bytes;
-use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Lease, Op, Outcome, RenameHow, Upload};
+use proto::message::{
+    Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Lease, Op, Outcome, RenameHow, Upload, covering_lease,
+};
 use proto::{Ino, Name};
 
 /// The size limit of one namespace's feed: about a million changes.

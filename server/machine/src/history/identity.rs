@@ -120,12 +120,17 @@ pub fn relatives(
         }
     }
     let (snapshots, mut relatives) = (snapshots::snapshot_marks(txn), Vec::new());
+    let start = txn.membership().first_mark;
     for &(_, ino) in &members {
         let record = record(txn, ino).expect("a member has a record");
+        if record.named_until.is_some_and(|until| until < start) && !is_linked(txn, ino) {
+            continue;
+        }
         let mut relative = Relative::new(ino, record.file, record.since);
         let last = record.named_until.and_then(|until| marks::last_mark_until(txn, until, &snapshots));
-        relative.shown_by =
-            last.filter(|mark| !is_linked(txn, ino) && past(txn, mark.at).get(&inode_key(ino)).is_some());
+        relative.shown_by = last.filter(|mark| {
+            start <= mark.at && !is_linked(txn, ino) && past(txn, mark.at).get(&inode_key(ino)).is_some()
+        });
         relative.restored_from = record.restored_from;
         relatives.push(relative);
     }

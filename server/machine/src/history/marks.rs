@@ -190,8 +190,21 @@ fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
     millis(ctx.time).saturating_sub(millis(row.attr.ctime)) < PAUSE_MS
 }
 
+/// The position of a mark that shows the current tree, and that no snapshot names yet.
+pub fn start_for_member(txn: &mut Transaction) -> Position {
+    let newest_at = txn.timeline().newest_at;
+    if snapshots::first_snapshot_from(txn, newest_at).is_some() {
+        outdate_newest_mark(txn);
+    }
+    select(txn, &When::Now).map_or(txn.ctx.at, |mark| mark.at)
+}
+
 /// The readable mark that `when` selects.
 pub fn resolve(txn: &mut Transaction, when: &When) -> Option<Mark> {
+    select(txn, when).filter(|mark| mark.at >= txn.membership().first_mark)
+}
+
+fn select(txn: &mut Transaction, when: &When) -> Option<Mark> {
     let mut timeline = dated_timeline(txn);
     let last_change = Time::from_millis(timeline.last_change_ms);
     match when {
@@ -223,18 +236,19 @@ fn mark_at_time(txn: &mut Transaction, time: Time) -> Option<Mark> {
     pinned.filter(|pinned| retained.map_or(time <= pinned.until, |retained| retained.at < pinned.at)).or(retained)
 }
 
-/// Whether a mark from a client is genuine and has not expired.
+/// Whether a mark from a client is genuine, has not expired, and is not from before the client's membership.
 pub fn is_readable(txn: &mut Transaction, mark: &Mark) -> bool {
     let known = match mark.id {
         MarkId::LEGACY => legacy_mark(txn, mark.at),
         id => mark_by_id(txn, id).or_else(|| snapshots::first_snapshot_from(txn, mark.at)),
     };
-    known == Some(*mark)
+    known == Some(*mark) && mark.at >= txn.membership().first_mark
 }
 
 /// The earliest time that [`When::Time`] can select.
 pub fn oldest_time(txn: &mut Transaction) -> Time {
-    let oldest = split_marks(txn, |_| false).1;
+    let first_mark = txn.membership().first_mark;
+    let oldest = split_marks(txn, |mark| mark.at < first_mark).1;
     oldest.map_or_else(|| Time::from_millis(dated_timeline(txn).last_change_ms), |mark| mark.time)
 }
 

@@ -23,7 +23,8 @@ pub fn versions(txn: &mut Transaction, path: &[Name], from: Position) -> Result<
         return Err(Refusal::TooLarge);
     }
     let snapshots = snapshots::snapshot_marks(txn);
-    let (mut versions, mut next) = (Vec::new(), Some(Position { partition: txn.ctx.at.partition, ..from }));
+    let from = Position { partition: txn.ctx.at.partition, ..from }.max(txn.membership().first_mark);
+    let (mut versions, mut next) = (Vec::new(), Some(from));
     for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
         let Some(mut first) = next.take().and_then(|from| marks::first_mark_from(txn, from)) else { break };
         let (inode, entries, until) = resolve_path(txn, path, first.at);
@@ -80,7 +81,7 @@ pub fn deleted(txn: &mut Transaction, dir: Ino, after_name: Option<&Name>) -> Re
     // Each name's last entry, with its end.
     let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
     let (mut next, mut scanned) = (None, 0);
-    txn.rows.scan(&from, &prefix_end(&all), &mut |stored, value| {
+    scan_ended(txn, &from, &prefix_end(&all), &mut |stored, value| {
         let name = &original_key(stored).unwrap_or_default()[NAME_OFFSET..];
         scanned += 1;
         if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
@@ -116,7 +117,7 @@ pub fn former(
     let to = name.map_or(prefix_end(&prefix), |name| after_versions(namespace, &key(name)));
     let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
     let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
-    txn.rows.scan(&from, &to, &mut |stored, value| {
+    scan_ended(txn, &from, &to, &mut |stored, value| {
         let name =
             Name::new(&original_key(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
         ended.push((name, decode(value), end_of(stored, partition)));
@@ -128,6 +129,13 @@ pub fn former(
     Ok(HistoryResponse::Former { entries: entries.collect(), next })
 }
 
+/// Scans history rows, without those that ended before the requester's membership. Such a row cannot even end a page,
+/// because the cursor would name it.
+fn scan_ended(txn: &mut Transaction, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+    let start = txn.membership().first_mark;
+    txn.rows.scan(from, to, &mut |stored, value| end_of(stored, start.partition) < start || visit(stored, value));
+}
+
 /// Describes a removed directory entry. Returns `None` if no mark shows it.
 fn former_entry(
     txn: &mut Transaction,
@@ -136,7 +144,9 @@ fn former_entry(
     end: Position,
     snapshots: &[Mark],
 ) -> Option<FormerEntry> {
-    let mark = marks::last_mark_until(txn, end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
+    let start = txn.membership().first_mark;
+    let mark =
+        marks::last_mark_until(txn, end, snapshots).filter(|mark| dirent.begin.at < mark.at && start <= mark.at)?;
     let later = marks::first_mark_from(txn, next_position(end)).map_or(txn.ctx.at, |mark| mark.at);
     let mut attr_at = |at| past::past(txn, at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
     let attr = attr_at(mark.at)?;

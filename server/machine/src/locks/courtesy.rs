@@ -19,7 +19,6 @@ use proto::message::{Lock, Refusal, UserName};
 use proto::{Ino, LogTime, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 /// The most dormant sessions per namespace. The oldest is evicted first.
 const MAX_DORMANT: usize = 256;
@@ -117,7 +116,7 @@ impl Locks {
         self.close_dormant_files(txn, open_files, id);
         let courtesy = &mut self.state.courtesy;
         let Some(dormant) = courtesy.dormant.remove(&id) else { return };
-        let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
+        let locked: Vec<Ino> = courtesy.locks.range(Ino::all_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
         for ino in locked {
             courtesy.forget_locks(ino, id);
         }
@@ -156,7 +155,7 @@ impl Locks {
     pub fn make_dormant(&mut self, ctx: &RequestContext, sessions: &Sessions, id: SessionId, has_files: bool) -> bool {
         let (session, locks) = (&sessions.live()[&id], self.locks_of(id));
         let (namespace, courtesy) = (session.namespace, &mut self.state.courtesy);
-        let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
+        let is_last_locker = courtesy.last_lockers.range(Ino::all_of(namespace)).any(|(_, locker)| *locker == id);
         let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
         if !ctx.has(Feature::DormantSessions) || session.delegations.end_deadline.is_some() || has_nothing {
             return false;
@@ -233,7 +232,7 @@ impl CourtesyLocks {
     pub fn lock_granted(&mut self, ino: Ino, granted: &Held) {
         self.forget_conflicting(ino, granted);
         if self.last_lockers.insert(ino, granted.session).is_none()
-            && self.last_lockers.range(inodes_of(ino.namespace())).count() > MAX_LAST_LOCKERS
+            && self.last_lockers.range(Ino::all_of(ino.namespace())).count() > MAX_LAST_LOCKERS
         {
             self.last_lockers.retain(|other, _| *other == ino || other.namespace() != ino.namespace());
         }
@@ -267,8 +266,4 @@ fn covers(file: &FileLocks, id: SessionId, locks: &[Lock]) -> bool {
                 && held.is_of(id, lock.owner)
         })
     })
-}
-
-fn inodes_of(namespace: NamespaceId) -> RangeInclusive<Ino> {
-    Ino::new(namespace, 0)..=Ino::new(namespace, (1 << Ino::COUNTER_BITS) - 1)
 }

@@ -33,7 +33,11 @@ impl Retention {
             }
             HistoryRequest::Versions { path, from } => return history::versions(txn, path, *from),
             HistoryRequest::Deleted { dir, after } => return history::deleted(txn, *dir, after.as_ref()),
-            HistoryRequest::Snapshots => return Ok(HistoryResponse::Snapshots(history::snapshots(txn))),
+            HistoryRequest::Snapshots => {
+                let start = txn.membership().first_mark;
+                let visible = history::snapshots(txn).into_iter().filter(|snapshot| start <= snapshot.mark.at);
+                return Ok(HistoryResponse::Snapshots(visible.collect()));
+            }
             HistoryRequest::Former { dir, name, after } => {
                 return history::former(txn, *dir, name.as_ref(), after.as_ref());
             }

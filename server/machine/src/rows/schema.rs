@@ -6,7 +6,7 @@ use crate::kv::{Kv, ROW_CAPACITY_BYTES};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
-use proto::message::{Attr, Cursor, FileKind, Lease, Mark, MarkId, PerResource, Quota, Resource};
+use proto::message::{Attr, Cursor, Mark, MarkId, PerResource, Quota, Resource};
 use proto::{Epoch, Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -394,15 +394,6 @@ fn is_zero(number: &u64) -> bool {
 
 pub fn bytes_total() -> u64 {
     limits().bytes_total
-}
-
-/// The lease that covers an inode's attributes.
-pub fn covering_lease(attr: &Attr) -> Lease {
-    match (attr.kind, attr.parent) {
-        (FileKind::Dir, _) => Lease::Dir(attr.ino),
-        (_, Some(parent)) => Lease::Dir(parent),
-        (_, None) => Lease::Inode(attr.ino),
-    }
 }
 
 pub fn timeline_key(namespace: NamespaceId) -> Vec<u8> {

@@ -4,7 +4,7 @@ use super::Rows;
 use super::schema::{Key, NamespaceRow, decode, namespace_key, prefix_end, table};
 use super::transaction::Transaction;
 use crate::kv::Kv;
-use proto::message::{Member, OwnerKeys, PerResource, Quota, Role, ShareInfo, UserName};
+use proto::message::{Member, OwnerKeys, PerResource, Quota, Resource, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -25,10 +25,16 @@ pub mod kind {
     pub const NEXT: u8 = b'x';
     /// Path → a share that was transferred, has outlived its owner, or was deleted by an administrator.
     pub const PATH: u8 = b'p';
-    /// Home namespace → `Mirror`.
-    pub const MIRROR: u8 = b'm';
+    /// Home namespace → `OwnerCopy`.
+    pub const OWNER_COPY: u8 = b'm';
     /// The shares that an administrator has deleted, until their files are freed.
     pub const ERASING: u8 = b'e';
+    /// Home namespace and share → `Folder`.
+    pub const FOLDER: u8 = b'f';
+    /// Share and a member's home namespace → `Membership`.
+    pub const MEMBERSHIP: u8 = b'j';
+    /// Share → `ShareLimit`.
+    pub const LIMIT: u8 = b'l';
 }
 
 /// The default history limit, as a multiple of the quota: once for undoing the loss of everything, and once for daily
@@ -64,9 +70,33 @@ pub struct Transferred {
     pub keys: OwnerKeys,
 }
 
+/// Owners, and members from before machine version 8, have the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Membership {
+    /// The position of the mark that shows the share as it was at joining. The member reads no earlier one.
+    pub first_mark: Position,
+    /// The number of the feed's last change before joining.
+    pub feed_number: u64,
+    pub is_suspended: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ShareLimit {
+    pub bytes: u64,
+    /// The share's content when the limit was set.
+    pub earlier_bytes: u64,
+}
+
+/// A limited share's use of one resource.
+#[derive(Clone, Copy)]
+pub struct ShareSpace {
+    pub limit: u64,
+    pub used: u64,
+}
+
 /// One partition's copy of a user's settings, and of the user's usage in the other partitions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Mirror {
+pub struct OwnerCopy {
     pub home: NamespaceId,
     pub settings: OwnerSettings,
     pub used_elsewhere: PerResource<u64>,
@@ -142,7 +172,11 @@ impl Rows<'_> {
     pub fn quota_row(&mut self, namespace: NamespaceId) -> Option<NamespaceRow> {
         let home = self.quota_namespace(namespace);
         let mut row: NamespaceRow = self.get(&namespace_key(home))?;
-        for shared in self.mirror(home).map(|mirror| mirror.used_elsewhere).into_iter().chain([self.shared_usage(home)])
+        for shared in self
+            .owner_copy(home)
+            .map(|owner_copy| owner_copy.used_elsewhere)
+            .into_iter()
+            .chain([self.shared_usage(home)])
         {
             row.bytes_used = row.bytes_used.saturating_add(shared.bytes);
             row.inodes_used = row.inodes_used.saturating_add(shared.inodes);
@@ -150,12 +184,44 @@ impl Rows<'_> {
         Some(row)
     }
 
-    pub fn mirror(&mut self, home: NamespaceId) -> Option<Mirror> {
-        self.get(&key(kind::MIRROR, home).done())
+    pub fn owner_copy(&mut self, home: NamespaceId) -> Option<OwnerCopy> {
+        self.get(&key(kind::OWNER_COPY, home).done())
+    }
+
+    pub fn membership(&mut self, share: NamespaceId, home: NamespaceId) -> Membership {
+        self.get(&membership_key(share, home)).unwrap_or_default()
+    }
+
+    pub fn share_limit(&mut self, namespace: NamespaceId) -> Option<ShareLimit> {
+        namespace.is_share().then(|| self.get(&key(kind::LIMIT, namespace).done()))?
+    }
+
+    /// A limited share also gets only half of its owner's inodes, so that empty files cannot block the owner either.
+    pub fn share_space(&mut self, namespace: NamespaceId, of: Resource) -> Option<ShareSpace> {
+        let bytes = self.share_limit(namespace)?.bytes;
+        let row: NamespaceRow = self.get(&namespace_key(namespace))?;
+        let limit = if of == Resource::Bytes { bytes } else { row.quota.inodes? / 2 };
+        Some(ShareSpace { limit, used: row.used(of) })
+    }
+}
+
+impl ShareSpace {
+    pub fn free(self) -> u64 {
+        self.limit.saturating_sub(self.used)
+    }
+
+    /// How far usage and reservations together may exceed the limit.
+    pub fn max_overshoot(self) -> u64 {
+        self.limit / 4
     }
 }
 
 impl Transaction<'_> {
+    /// The requester's membership in the current namespace.
+    pub fn membership(&mut self) -> Membership {
+        self.ctx.member_home.map(|home| self.rows.membership(self.ctx.namespace, home)).unwrap_or_default()
+    }
+
     pub fn is_in_unfinished_share(&mut self) -> bool {
         self.rows.share(self.ctx.namespace).is_some_and(|share| !share.is_committed)
     }
@@ -277,6 +343,10 @@ impl HistoryLimit {
 
 pub fn key(kind: u8, namespace: NamespaceId) -> Key {
     Key::new(table::SHARES).bytes(&[kind]).u32(namespace.0)
+}
+
+pub fn membership_key(share: NamespaceId, home: NamespaceId) -> Vec<u8> {
+    key(kind::MEMBERSHIP, share).u32(home.0).done()
 }
 
 /// Up to `limit` namespaces above `start` that have a row of this kind.

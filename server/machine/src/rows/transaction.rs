@@ -4,8 +4,7 @@
 
 use super::Rows;
 use super::schema::{
-    AuthorId, Begin, InodeRow, STATE_CONTENT_BYTES, Timeline, chunk_key, content_key, covering_lease, encode,
-    inode_key, timeline_key,
+    AuthorId, Begin, InodeRow, STATE_CONTENT_BYTES, Timeline, chunk_key, content_key, encode, inode_key, timeline_key,
 };
 use crate::effect::{Effect, Urgency};
 use crate::features::Feature;
@@ -13,7 +12,7 @@ use crate::kv::Kv;
 use crate::notice::Notice;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::{Attr, FileKind, Lease, Op, PerResource, Refusal, Resource, Upload};
+use proto::message::{Attr, FileKind, Lease, Op, PerResource, Refusal, Resource, Upload, covering_lease};
 use proto::planted::{Bug, planted};
 use proto::{Ino, LogTime, NamespaceId, Position, SessionId, Time};
 use std::collections::BTreeMap;
@@ -39,6 +38,8 @@ pub struct RequestContext {
     pub time: Time,
     pub by: SessionId,
     pub author: Option<AuthorId>,
+    /// In a share: the home namespace of the session's user.
+    pub member_home: Option<NamespaceId>,
     /// Whether the session runs a restore, as its hold on history shows.
     pub is_restoring: bool,
     /// The change is delegated or replayed, so its program may have been told that it succeeded.
@@ -57,6 +58,7 @@ pub struct RequestContext {
 }
 
 /// The events of a transaction. Lower components add them, and higher components act on them.
+#[derive(Default)]
 pub struct Results {
     /// The leases that cover the data on which the result depends.
     pub reads: Vec<Lease>,
@@ -106,6 +108,8 @@ pub struct Allowance {
     /// The session's reservation. `all` is the sum over all sessions.
     pub own: PerResource<u64>,
     pub all: PerResource<u64>,
+    /// In a limited share: the sum over its sessions.
+    pub in_share: PerResource<u64>,
     pub disk_full: bool,
 }
 
@@ -276,25 +280,6 @@ impl Ledger {
     }
 }
 
-impl Default for Results {
-    fn default() -> Results {
-        Results {
-            reads: Vec::new(),
-            changes: Vec::new(),
-            grants: Vec::new(),
-            created_locally: Vec::new(),
-            urgency: Urgency::Awaited,
-            opened: Vec::new(),
-            accesses: Vec::new(),
-            unlinked: Vec::new(),
-            effects: Vec::new(),
-            notices: Vec::new(),
-            freed: Vec::new(),
-            referenced_before: 0,
-        }
-    }
-}
-
 impl Allowance {
     /// Deducts the amounts that changes claim from the reservation, whether they succeeded or were refused.
     pub fn spend(&mut self, claims: impl IntoIterator<Item = (Resource, u64)>) {
@@ -302,6 +287,7 @@ impl Allowance {
             let amount = amount.min(self.own[of]);
             self.own[of] -= amount;
             self.all[of] = self.all[of].saturating_sub(amount);
+            self.in_share[of] = self.in_share[of].saturating_sub(amount);
         }
     }
 }

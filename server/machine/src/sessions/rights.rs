@@ -87,13 +87,17 @@ impl Sessions {
         self.state.authors.get(&session).copied().filter(|_| !is_copy)
     }
 
+    /// The home namespace of a session's user, if the session is in a share.
+    pub fn member_home(&self, id: SessionId) -> Option<NamespaceId> {
+        self.state.access.get(&id)?.scope.member.map(|(home, _)| home)
+    }
+
     pub fn caller(&self, id: SessionId) -> Caller {
         let session = &self.state.live[&id];
-        let member = self.state.access.get(&id).and_then(|access| access.scope.member);
         Caller {
             session: id,
             user: session.user.clone(),
-            home: member.map_or(session.namespace, |(home, _)| home),
+            home: self.member_home(id).unwrap_or(session.namespace),
             credential: self.credential_of(id).cloned(),
             user_seen: session.user_seen,
         }
@@ -242,7 +246,8 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         | Modifier::Restore { .. }
         | Modifier::Tmpfile
         | Modifier::Whiteout { .. } => Role::Writer,
-        Modifier::RelocateCopy(_)
+        Modifier::Folder(_)
+        | Modifier::RelocateCopy(_)
         | Modifier::RelocateFile { .. }
         | Modifier::RelocateCommit(_)
         | Modifier::RelocateDiscard => Role::Owner,

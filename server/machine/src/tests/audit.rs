@@ -93,7 +93,7 @@ proptest! {
 
     #[test]
     fn rows_stay_sound_however_sessions_end(steps in steps()) {
-        set_limits(Limits { cut_at_once: 2, ..limits() });
+        set_limits(Limits { cut_at_once: 2, quote_ms: 30_000, ..limits() });
         let mut ends = SessionChurn { world: World::new(), clients: Vec::new(), next: 0 };
         for _ in 0..3 {
             let client = ends.open(&[]);
@@ -107,8 +107,8 @@ proptest! {
         audit(&ends.world);
         ends.world.assert_replayable();
 
-        // All unlinked files are freed once the last session has expired.
-        ends.world.pass_ms(121_000);
+        // All unlinked files are freed once the last session has expired, and no successor can come.
+        ends.world.pass_ms(151_000);
         audit(&ends.world);
         prop_assert!(ends.world.machine.clients.open_files.state().unlinked.is_empty());
         prop_assert!(!ends.world.machine.needs_ticks());

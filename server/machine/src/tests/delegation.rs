@@ -98,7 +98,10 @@ const DIR_ROOT: Lease = Lease::Dir(ROOT);
 
 /// Returns a session that holds the delegations of `/` and `/d`, a session without leases, the file `/f`, and `/d`.
 fn delegated_root() -> (World, Client, Client, Ino, Ino) {
-    let mut world = World::new();
+    delegated_root_in(World::new())
+}
+
+fn delegated_root_in(mut world: World) -> (World, Client, Client, Ino, Ino) {
     let mut creator = world.open(9);
     let (file, dir) = (world.mkfile(&mut creator, ROOT, "f"), world.mkdir(&mut creator, ROOT, "d"));
     world.send(&mut creator, Op::Session(SessionOp::Close));
@@ -112,7 +115,6 @@ fn delegated_root() -> (World, Client, Client, Ino, Ino) {
 #[test]
 fn a_path_lookup_recalls_each_directory_on_its_way_unless_it_skips_recalls() {
     let (mut world, holder, mut reader, _, dir) = delegated_root();
-    world.upgrade();
     let mut path = proto::message::PathLookup::new(ROOT, vec![name("d"), name("new")], 0, None);
     for no_recall in [true, false] {
         path.no_recall = no_recall;
@@ -563,7 +565,8 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
             assert_eq!(recalls(&effects, &b).len(), 1);
             dir
         };
-        let sub = Ino::new(NAMESPACE, dir.counter() + 1);
+        // `a` opened second, and has created nothing yet.
+        let sub = first_ino_of_session(1);
         let time = world.now();
         a.number += 1;
         let (op, inside) = (create(parent, "sub", FileKind::Dir), create(sub, "inside", FileKind::Dir));

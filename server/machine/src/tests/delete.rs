@@ -74,7 +74,7 @@ fn a_successor_inherits_open_files() {
 
 #[test]
 fn an_expired_session_frees_its_unlinked_files() {
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut a = world.open(1);
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.call_with(&mut a, write(ino, 0, 10, 10), &[1; 10]).unwrap();

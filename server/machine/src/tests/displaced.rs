@@ -13,7 +13,6 @@ fn remove_checked(world: &mut World, client: &mut Client, dir: Ino, name: &str) 
 #[test]
 fn only_files_edited_after_a_checked_removal_return() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(1);
     let outer = world.mkdir(client, ROOT, "outer");
     let dir = world.mkdir(client, outer, "inner");
@@ -46,7 +45,6 @@ fn only_files_edited_after_a_checked_removal_return() {
 #[test]
 fn a_conflict_link_waits_for_delegations_and_ignores_a_late_release() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(DELEGABLE);
     let ino = remove_checked(&mut world, client, ROOT, "file");
     world.call_with(client, write(ino, 0, 1, 1), b"x").unwrap();

@@ -4,10 +4,6 @@ use super::*;
 use proto::message::{Envelope, Expected, Extension};
 
 impl World {
-    pub(super) fn upgrade(&mut self) {
-        self.server_record(ServerRecord::Version { version: crate::MACHINE_VERSION });
-    }
-
     pub(super) fn send_extended(&mut self, client: &mut Client, op: Op, extension: Extension) -> Vec<Effect> {
         client.number += 1;
         let Client { namespace, number, id, .. } = *client;
@@ -30,11 +26,11 @@ impl World {
 
 #[test]
 fn envelopes_and_the_new_dump_format_start_with_the_upgrade() {
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let client = &mut world.open(1);
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Err(Refusal::NotUnderstood));
     assert_eq!(world.machine.dump()[0], 2);
-    world.server_record(ServerRecord::Version { version: 2 });
+    world.upgrade_to(2);
     assert_eq!(world.machine.dump()[0], 3);
     world.upgrade();
     assert_eq!(world.machine.dump()[0], 4);
@@ -47,7 +43,6 @@ fn envelopes_and_the_new_dump_format_start_with_the_upgrade() {
 #[test]
 fn a_checked_rename_replaces_only_the_expected_version() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(1);
     world.mkfile(client, ROOT, "new");
     let before = world.entry(client, create(ROOT, "file", FileKind::File));
@@ -63,7 +58,6 @@ fn a_checked_rename_replaces_only_the_expected_version() {
 #[test]
 fn a_barrier_outwaits_a_dead_delegation_holder() {
     let mut world = World::new();
-    world.upgrade();
     let (holder, client) = (&mut world.open(DELEGABLE), &mut world.open(1));
     world.mkfile(holder, ROOT, "file");
     assert_eq!(world.call_extended(client, Extension::CARRIER, Extension::Barrier), Ok(Outcome::Waiting));
@@ -75,7 +69,6 @@ fn a_barrier_outwaits_a_dead_delegation_holder() {
 #[test]
 fn only_a_linked_tmpfile_survives_its_release() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(1);
     let mut tmpfile = |kind| world.call_extended(client, create(ROOT, "ignored", kind), Extension::Tmpfile);
     assert_eq!(tmpfile(FileKind::Dir), Err(Refusal::Invalid));
@@ -94,7 +87,6 @@ fn only_a_linked_tmpfile_survives_its_release() {
 #[test]
 fn a_file_linked_and_unlinked_in_one_request_is_freed_on_release() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(1);
     let ino = entry(world.call_extended(client, create(ROOT, "ignored", FileKind::File), Extension::Tmpfile)).ino;
     entry(world.call_extended(client, link(ino, ROOT, "a"), Extension::Tmpfile));

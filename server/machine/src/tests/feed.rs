@@ -9,7 +9,6 @@ use proto::message::{
 
 fn start() -> (World, Client, Client) {
     let mut world = World::new();
-    world.upgrade();
     let (writer, reader) = (world.open(1), world.open(2));
     (world, writer, reader)
 }

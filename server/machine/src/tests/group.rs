@@ -122,7 +122,7 @@ fn batched_changes_behave_like_separate_requests() {
 
 #[test]
 fn inline_content_is_named_after_its_frame() {
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let files = ["a", "b"].map(|at| world.mkfile(&mut c, ROOT, at));
     // Both writes have the same ciphertext, unlike a real client's, so only the frame distinguishes their chunks.

@@ -100,7 +100,7 @@ fn history_is_freed_after_the_retention_time() {
 #[test]
 fn the_oldest_history_is_freed_at_the_limit() {
     set_limits(LIMITS);
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let id = c.id;
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -125,7 +125,7 @@ fn the_oldest_history_is_freed_at_the_limit() {
 #[test]
 fn all_history_is_freed_on_a_low_disk() {
     set_limits(LIMITS);
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let name = chunk(c.id, 7);
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -142,7 +142,7 @@ fn all_history_is_freed_on_a_low_disk() {
 #[test]
 fn a_tick_frees_a_bounded_part() {
     set_limits(LIMITS);
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let inos: Vec<Ino> = (0..100).map(|i| world.mkfile(&mut c, ROOT, &format!("f{i}"))).collect();
     pass(&mut world, &mut [&mut c], 2 * MINUTE);
@@ -166,7 +166,7 @@ fn a_tick_frees_a_bounded_part() {
 #[test]
 fn a_freed_chunk_cannot_be_referenced_again() {
     set_limits(LIMITS);
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let id = c.id;
     let ino = world.mkfile(&mut c, ROOT, "f");
@@ -203,7 +203,7 @@ fn a_freed_chunk_cannot_be_referenced_again() {
 
 #[test]
 fn a_queued_change_cannot_reference_a_chunk_that_an_earlier_one_freed() {
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let (mut c, mut holder) = (world.open(1), world.open(DELEGABLE));
     let (ino, name) = (world.mkfile(&mut c, ROOT, "f"), chunk(c.id, 7));
     world.call(&mut c, write_reference(ino, 0, name)).unwrap();

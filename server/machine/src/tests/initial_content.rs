@@ -10,7 +10,6 @@ const MTIME: Time = Time { secs: 1_500_000_000, nanos: 7 };
 
 fn start() -> (World, Client) {
     let mut world = World::new();
-    world.upgrade();
     let client = world.open(1);
     (world, client)
 }
@@ -73,8 +72,7 @@ fn a_resent_file_is_one_change_in_the_feed_and_stays_in_history() {
 
 #[test]
 fn a_refused_file_changes_no_row() {
-    let world = &mut World::new();
-    world.server_record(ServerRecord::Version { version: 2 });
+    let world = &mut World::at_version(2);
     let (quota, decision) = (Quota { bytes: Some(100), inodes: Some(3) }, world.last_position());
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
     let client = &mut world.open(1);
@@ -105,7 +103,6 @@ fn a_refused_file_changes_no_row() {
 #[test]
 fn a_file_is_copied_from_history_whole_or_not_at_all() {
     let world = &mut World::new();
-    world.upgrade();
     let (quota, decision) = (Quota { bytes: Some(7), inodes: None }, world.last_position());
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
     let client = &mut world.open(1);

@@ -24,19 +24,13 @@ struct User {
 type ViewedTree = (Vec<Outcome>, Vec<Ino>, Vec<Ino>);
 
 impl User {
-    fn at_version_1() -> User {
-        let mut world = World::new();
-        User { client: world.open(DELEGABLE), world }
-    }
-
     fn new() -> User {
         User::at_version(crate::MACHINE_VERSION)
     }
 
     fn at_version(version: u32) -> User {
-        let mut user = User::at_version_1();
-        user.world.server_record(ServerRecord::Version { version });
-        user
+        let mut world = World::at_version(version);
+        User { client: world.open(DELEGABLE), world }
     }
 
     fn change(&mut self, op: Op) {
@@ -258,7 +252,7 @@ fn in_version_2_retention_and_quota_expire_marks_but_not_snapshots() {
 
 #[test]
 fn files_deleted_before_the_upgrade_are_offered_only_if_complete() {
-    let mut user = User::at_version_1();
+    let mut user = User::at_version(1);
     let (whole, partial) = (user.file("whole", 7), user.file("partial", 7));
     user.reopen();
     user.change(unlink(ROOT, "whole"));

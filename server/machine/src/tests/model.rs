@@ -95,14 +95,15 @@ struct Node {
 #[derive(Clone)]
 pub struct Model {
     nodes: BTreeMap<Ino, Node>,
-    next: u64,
+    /// The counter of the next inode that gets no number from its client.
+    pub next: u64,
 }
 
 impl Model {
     pub fn new() -> Model {
         let root = Node {
             kind: FileKind::Dir,
-            mode: 0o755,
+            mode: 0o700,
             nlink: 2,
             entries: BTreeMap::new(),
             parent: Some(ROOT),
@@ -110,11 +111,6 @@ impl Model {
             rights: Rights::default(),
         };
         Model { nodes: BTreeMap::from([(ROOT, root)]), next: 2 }
-    }
-
-    /// Skips `count` inode numbers, which were allocated to a client.
-    pub fn give_inodes(&mut self, count: u32) {
-        self.next += u64::from(count);
     }
 
     /// The lease that covers an inode's attributes.

@@ -15,7 +15,6 @@ fn send(world: &mut World, client: &mut Client, path: PathLookup) -> Reply {
 #[test]
 fn a_path_has_the_results_and_leases_of_its_lookups() {
     let mut world = World::new();
-    world.upgrade();
     let client = &mut world.open(1);
     let a = world.mkdir(client, ROOT, "a");
     let b = world.mkdir(client, a, "b");
@@ -40,8 +39,7 @@ fn a_path_has_the_results_and_leases_of_its_lookups() {
 
 #[test]
 fn a_path_needs_version_7_a_bounded_length_and_the_own_namespace() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 6 });
+    let mut world = World::at_version(6);
     let client = &mut world.open(1);
     assert_eq!(send(&mut world, client, path(ROOT, "a", 0)).result, Err(Refusal::NotUnderstood));
     world.upgrade();

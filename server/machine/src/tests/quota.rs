@@ -7,6 +7,9 @@ use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proto::message::{Extension, Quota, Resource, XattrHow};
 
+/// The last version at which a reservation keeps other sessions from the quota. `overshoot` tests the later rules.
+const LAST_EXCLUSIVE_VERSION: u32 = 6;
+
 fn set(world: &mut World, bytes: Option<u64>, inodes: Option<u64>) -> Vec<Effect> {
     let decision = Position { epoch: Epoch(1), partition: 0, offset: world.log.len() as u64, index: 0 };
     let quota = Quota { bytes, inodes };
@@ -40,7 +43,11 @@ fn used(world: &mut World, client: &mut Client) -> (u64, u64) {
 
 /// A fixture with a quota of `bytes`, and a session that knows of it.
 fn limited(bytes: u64) -> (World, Client) {
-    let mut world = World::new();
+    limited_at(MACHINE_VERSION, bytes)
+}
+
+fn limited_at(version: u32, bytes: u64) -> (World, Client) {
+    let mut world = World::at_version(version);
     set(&mut world, Some(bytes), None);
     let client = world.open(1);
     (world, client)
@@ -63,7 +70,7 @@ fn an_unreserved_write_over_the_quota_is_refused() {
 
 #[test]
 fn a_reservation_is_exclusive_and_is_spent_by_its_write() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     let mut b = world.open(2);
     let file = world.mkfile(&mut a, ROOT, "a");
     assert_eq!(reserved(world.call(&mut a, reserve(0, 70))), (70, false));
@@ -87,17 +94,16 @@ fn a_reservation_is_exclusive_and_is_spent_by_its_write() {
 
 #[test]
 fn a_clone_spends_a_reservation_from_version_6_even_if_the_quota_is_lowered() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(5, 100);
     let (from, to) = (world.mkfile(&mut a, ROOT, "a"), world.mkfile(&mut a, ROOT, "b"));
     world.call_with(&mut a, put(from, 0, 30, false), b"abcd").expect("fits");
     assert_eq!(reserved(world.call(&mut a, reserve(0, 50))), (50, false));
     let from = proto::message::Range { ino: from, offset: 0, len: 30 };
     let clone = |to_offset| Op::Upload(Upload::Clone { from, to, to_offset });
-    world.server_record(ServerRecord::Version { version: 5 });
     for op in [Extension::CARRIER, clone(0)] {
         assert_eq!(world.call_extended(&mut a, op, Extension::Reserved), Err(Refusal::NotUnderstood));
     }
-    world.server_record(ServerRecord::Version { version: 6 });
+    world.upgrade_to(6);
     world.call_extended(&mut a, Extension::CARRIER, Extension::Reserved).expect("is supported");
     assert_eq!(world.call_extended(&mut a, truncate(to, 1), Extension::Reserved), Err(Refusal::Invalid));
     assert_eq!(world.call(&mut a, clone(0)), Err(Refusal::QuotaExceeded), "a plain clone needs free quota");
@@ -112,7 +118,7 @@ fn a_clone_spends_a_reservation_from_version_6_even_if_the_quota_is_lowered() {
 
 #[test]
 fn an_unused_reservation_is_recalled_when_another_session_needs_it() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     let mut b = world.open(2);
     assert_eq!(reserved(world.call(&mut a, reserve(0, 90))), (90, false));
     let effects = world.send(&mut b, reserve(0, 20));
@@ -139,7 +145,7 @@ fn an_extra_reservation_is_a_small_part_of_the_free_quota() {
 /// The log can contain a request twice.
 #[test]
 fn a_resent_request_reserves_once() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     let effects = world.send(&mut a, reserve(0, 40));
     let record = a.last.clone();
     let again = world.effects(&record);
@@ -149,7 +155,7 @@ fn a_resent_request_reserves_once() {
 
 #[test]
 fn a_reservation_ends_on_close_and_passes_to_a_successor_on_expiry() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     let mut other = world.open(2);
     let file = world.mkfile(&mut a, ROOT, "a");
     world.call(&mut other, reserve(0, 30)).expect("fits");
@@ -171,7 +177,7 @@ fn a_reservation_ends_on_close_and_passes_to_a_successor_on_expiry() {
 #[test]
 fn an_unclaimed_reservation_expires_with_the_uploads() {
     set_limits(Limits { quote_ms: 90_000, ..limits() });
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     world.call(&mut a, reserve(0, 60)).expect("fits");
     let mut other = world.open(2);
     for (ms, left) in [(50_000, 60), (50_000, 60), (52_000, 0)] {
@@ -214,7 +220,7 @@ fn a_successor_needs_no_reservation_if_its_predecessor_missed_the_quota() {
 
 #[test]
 fn removing_a_quota_resets_reservations() {
-    let (mut world, mut a) = limited(100);
+    let (mut world, mut a) = limited_at(LAST_EXCLUSIVE_VERSION, 100);
     let file = world.mkfile(&mut a, ROOT, "a");
     world.call(&mut a, reserve(0, 60)).expect("fits");
     set(&mut world, None, None);
@@ -358,7 +364,7 @@ fn inodes(world: &mut World, client: &mut Client) -> (u64, u64) {
 
 /// A fixture with a quota of `inodes`, and two sessions that know of it.
 fn with_inode_quota(inodes: u64) -> (World, Client, Client) {
-    let mut world = World::new();
+    let mut world = World::at_version(LAST_EXCLUSIVE_VERSION);
     set(&mut world, None, Some(inodes));
     let (a, b) = (world.open(DELEGABLE), world.open(1));
     (world, a, b)
@@ -388,7 +394,7 @@ fn an_inode_reservation_is_exclusive_and_is_spent_by_a_create() {
 
 #[test]
 fn byte_and_inode_reservations_are_independent() {
-    let mut world = World::new();
+    let mut world = World::at_version(LAST_EXCLUSIVE_VERSION);
     set(&mut world, Some(100), Some(10));
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     assert_eq!(reserved(world.call(&mut a, reserve_inodes(0, 9))), (9, false));
@@ -458,8 +464,7 @@ fn an_idle_partition_needs_ticks_while_the_disk_is_full() {
 
 #[test]
 fn an_exhausted_disk_accepts_only_deletions() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 6 });
+    let mut world = World::at_version(6);
     let mut a = world.open(1);
     let ino = world.mkfile(&mut a, ROOT, "a");
     world.append_ms += 500;
@@ -521,8 +526,7 @@ fn a_full_disk_accepts_only_acknowledged_writes() {
 #[test]
 fn from_version_3_a_full_disk_refuses_links_and_extended_attributes() {
     for (version, refusal) in [(2, None), (3, Some(Refusal::NoSpace))] {
-        let mut world = World::new();
-        world.server_record(ServerRecord::Version { version });
+        let mut world = World::at_version(version);
         let mut client = world.open(1);
         let ino = world.mkfile(&mut client, ROOT, "a");
         for _ in 0..2 {

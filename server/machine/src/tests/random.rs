@@ -180,6 +180,8 @@ struct ModelClient {
     is_fenced: bool,
     /// Inode numbers for local creates.
     inodes: Vec<Ino>,
+    /// The next number in the session's range on the server.
+    next_counter: u64,
     sent: Vec<Sent>,
     arrived: Vec<(NotificationNo, NotificationBody)>,
     seen: u64,
@@ -239,7 +241,7 @@ impl ModelClient {
         };
         self.delegated.extend(reply.delegated.iter().filter(|lease| fresh(lease)));
         for attr in shown_attrs(reply) {
-            let cover = super::super::rows::covering_lease(&attr);
+            let cover = proto::message::covering_lease(&attr);
             if fresh(&cover) {
                 self.attrs.insert(attr.ino, (attr, cover, reply.at));
             }
@@ -313,6 +315,7 @@ impl Scenario {
                 unsent: Vec::new(),
                 is_fenced: false,
                 inodes: Vec::new(),
+                next_counter: 0,
                 sent: Vec::new(),
                 arrived: Vec::new(),
                 seen: 0,
@@ -328,9 +331,9 @@ impl Scenario {
         let mut scenario = Scenario { world, model: Model::new(), mounts, expected, waits, outcomes };
         for who in 0..ids.len() {
             scenario.request(who, Op::Session(SessionOp::Inodes { count: OWN_INODES }), &[]);
-            let first = 2 + u64::from(OWN_INODES) * who as u64;
+            let first = first_ino_of_session(ids.len()).counter() + u64::from(OWN_INODES) * who as u64;
             scenario.mounts[who].inodes = (0..u64::from(OWN_INODES)).map(|n| Ino::new(NAMESPACE, first + n)).collect();
-            scenario.model.give_inodes(OWN_INODES);
+            scenario.mounts[who].next_counter = first_ino_of_session(who).counter();
         }
         scenario
     }
@@ -516,6 +519,7 @@ impl Scenario {
     /// Executes an operation on the model. The result must be the same with the other client's unsent changes applied
     /// first.
     fn execute(&mut self, who: usize, op: &Op, offset: u64) -> Result<ModelOutcome, Refusal> {
+        self.model.next = self.mounts[who].next_counter;
         let seen_by = |mount: &(usize, &ModelClient)| {
             mount.0 != who
                 && !mount.1.unsent.is_empty()
@@ -524,6 +528,7 @@ impl Scenario {
         let others: Vec<usize> = self.mounts.iter().enumerate().filter(seen_by).map(|(other, _)| other).collect();
         let seen: Vec<_> = others.into_iter().map(|other| self.with_unsent(other).execute(op, offset)).collect();
         let result = self.model.execute(op, offset);
+        self.mounts[who].next_counter = self.model.next;
         for seen in seen {
             assert_eq!(
                 seen.map(ModelOutcome::leased),

@@ -19,7 +19,6 @@ struct Scene {
 impl Scene {
     fn new() -> Scene {
         let mut world = World::new();
-        world.upgrade();
         let mut client = world.open(1);
         let dir = world.mkdir(&mut client, ROOT, "dir");
         let sub = world.mkdir(&mut client, dir, "sub");

@@ -85,7 +85,8 @@ fn a_rename_between_hard_links_keeps_both() {
 fn a_replaced_file_that_nobody_has_open_is_gone() {
     let Tree { mut world, mut c, file, .. } = tree();
     let other = world.mkfile(&mut c, ROOT, "other");
-    world.send(&mut c, Op::Session(SessionOp::Release { inos: vec![file] }));
+    world.send(&mut c, Op::Session(SessionOp::Close));
+    let mut c = world.open(2);
     let Ok(Outcome::Renamed { other: Some(gone), .. }) =
         world.call(&mut c, rename(ROOT, "other", ROOT, "file", Replace))
     else {

@@ -237,7 +237,6 @@ fn a_replay_does_not_touch_a_file_that_reuses_its_inode_number() {
 fn a_write_that_cannot_be_replayed_blocks_later_writes_to_its_file() {
     use super::history::{chunk, write_reference};
     let mut world = World::new();
-    world.upgrade();
     let mut first = world.open(1);
     let (file, other) = (world.mkfile(&mut first, ROOT, "file"), world.mkfile(&mut first, ROOT, "other"));
     let seen = world.last_position();

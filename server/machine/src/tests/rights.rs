@@ -3,7 +3,10 @@
 mod authors;
 mod device_actions;
 mod erase;
+mod folders;
+mod limits;
 mod members;
+mod memberships;
 mod transfer;
 
 use super::*;
@@ -14,7 +17,7 @@ use proto::login::CredentialId;
 use proto::message::{
     Access, AccountRefusal, AccountRequest, AccountResponse, AclKind, CopyPass, Expected, Extension, FallocateHow,
     FeedCursor, FeedRequest, HistoryRequest, HistoryResponse, InitialContent, Mark, Member, Quota, Range, Relocate,
-    Resource, Response, Role, UserKey, When, XattrHow,
+    Resource, Response, Role, ShareChange, UserKey, When, XattrHow,
 };
 
 const SHARE: NamespaceId = NamespaceId::FIRST_SHARE;
@@ -63,13 +66,12 @@ struct Fixture {
 impl Fixture {
     fn new() -> Fixture {
         let mut world = World::new();
-        world.upgrade();
         let mut home = world.enter(1, User::Owner, None).expect("opens");
         world.account(&mut home, AccountRequest::CreateShare { name: name("share"), origin: ROOT }).expect("creates");
-        let (shared, private) = (world.populate(2, Some(Role::Owner)), world.populate(3, None));
         world.set_members(&mut home, &[(User::Former, Role::Writer)]).expect("grants");
         let former = world.enter(4, User::Former, Some(Role::Writer)).expect("opens");
         world.set_members(&mut home, &MEMBERS).expect("revokes");
+        let (shared, private) = (world.populate(2, Some(Role::Owner)), world.populate(3, None));
         Fixture { world, home, former, shared, private }
     }
 }
@@ -139,6 +141,11 @@ impl World {
             client,
             AccountRequest::SetMembers { share: SHARE, version, key_epoch: 1, members: members.collect() },
         )
+    }
+
+    fn amend(&mut self, client: &mut Client, change: ShareChange) -> AccountResult {
+        let version = ShareRow::read(&mut self.kv, SHARE).expect("exists").version;
+        self.account(client, AccountRequest::AmendShare { share: SHARE, version, change })
     }
 
     /// The refusal of a request, which must then have changed no row.

@@ -4,10 +4,7 @@ use super::*;
 
 /// `other` holds the directory's lease, and `show` runs before the creator's write. Returns whether that invalidates it.
 fn write_invalidates(is_upgraded: bool, show: impl FnOnce(Ino) -> Op) -> bool {
-    let mut world = World::new();
-    if is_upgraded {
-        world.upgrade();
-    }
+    let mut world = if is_upgraded { World::new() } else { World::at_version(1) };
     let (mut creator, mut other) = (world.open(1), world.open(2));
     let ino = world.mkfile(&mut creator, ROOT, "new");
     let mut effects = world.send(&mut other, show(ino));

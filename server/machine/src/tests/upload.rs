@@ -90,7 +90,7 @@ fn writes_split_overlapping_extents() {
 
 #[test]
 fn content_in_the_state_goes_with_its_last_reference() {
-    let mut world = World::new();
+    let mut world = World::at_version(1);
     let mut c = world.open(1);
     let ino = world.mkfile(&mut c, ROOT, "f");
     world.call_with(&mut c, write(ino, 0, 10, 5), &[1; 5]).unwrap();

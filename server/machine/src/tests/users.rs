@@ -187,8 +187,7 @@ fn a_new_key_pair_removes_the_devices() {
 
 #[test]
 fn the_recovery_key_of_a_user_removed_under_version_2_survives_the_erasure() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 2 });
+    let mut world = World::at_version(2);
     let keys = vec![SealedNamespaceKey { key_epoch: 1, recipient: vec![7; 32], sealed: vec![8; 80] }];
     let users = vec![NewUser { namespace_keys: keys.clone(), ..new_user("a") }];
     world.admin(Admin::UserAdd { first_namespace: NAMESPACE, users }).unwrap();

@@ -1,8 +1,8 @@
 //! Updates access times. That invalidates no lease: holders get the new time in a notification that no reply waits for.
 //! Mounts that read the same files therefore do not delay each other.
 
-use crate::rows::{InodeRow, Transaction, covering_lease, inode_key};
-use proto::message::{Access, Outcome, Refusal, Upload};
+use crate::rows::{InodeRow, Transaction, inode_key};
+use proto::message::{Access, Outcome, Refusal, Upload, covering_lease};
 
 /// Applies reported access times. Skips inodes that were deleted or changed after the read, so that the later change
 /// wins.

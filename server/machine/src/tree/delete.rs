@@ -3,48 +3,30 @@
 
 use super::{free, save_inode, upload};
 use crate::history;
-use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease};
-use proto::message::{Attr, Delete, FileKind, Lease, Outcome, Refusal};
+use crate::rows::{DirentRow, InodeRow, Transaction};
+use proto::message::{Attr, Delete, FileKind, Lease, Outcome, Refusal, covering_lease};
 use proto::planted::{Bug, planted};
-use proto::{Ino, Name};
 
 pub fn delete_name(txn: &mut Transaction, delete: &Delete) -> Result<Outcome, Refusal> {
+    let (Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) = delete;
+    txn.results.reads.push(Lease::Dir(*dir));
+    let parent = txn.dir(*dir)?;
+    let dirent = txn.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?;
+    let child = txn.rows.inode_of(&dirent);
+    txn.results.reads_attr(&child.attr);
+    let is_dir = child.attr.kind == FileKind::Dir;
     match delete {
-        Delete::Unlink { dir, name } => unlink(txn, *dir, name),
-        Delete::Rmdir { dir, name } => rmdir(txn, *dir, name),
-    }
-}
-
-fn unlink(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Lease::Dir(dir));
-    let parent = txn.dir(dir)?;
-    let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
-    let child = txn.rows.inode_of(&dirent);
-    txn.results.reads_attr(&child.attr);
-    if child.attr.kind == FileKind::Dir {
-        return Err(Refusal::IsDirectory);
+        Delete::Unlink { .. } if is_dir => return Err(Refusal::IsDirectory),
+        Delete::Unlink { .. } => super::folders::check_removal(txn, &child.attr)?,
+        Delete::Rmdir { .. } if !is_dir => return Err(Refusal::NotDirectory),
+        Delete::Rmdir { .. } if child.entries > 0 && !planted(Bug::RemoveFullDirectory) => {
+            return Err(Refusal::NotEmpty);
+        }
+        Delete::Rmdir { .. } => {}
     }
 
-    upload::remove_entry(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
-    upload::update_dir(txn, parent, -1, 0);
-    Ok(Outcome::Removed(drop_link(txn, child)))
-}
-
-fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-    txn.results.reads.push(Lease::Dir(dir));
-    let parent = txn.dir(dir)?;
-    let dirent = txn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
-    let child = txn.rows.inode_of(&dirent);
-    txn.results.reads_attr(&child.attr);
-    if child.attr.kind != FileKind::Dir {
-        return Err(Refusal::NotDirectory);
-    }
-    if child.entries > 0 && !planted(Bug::RemoveFullDirectory) {
-        return Err(Refusal::NotEmpty);
-    }
-
-    upload::remove_entry(txn, dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
-    upload::update_dir(txn, parent, -1, -1);
+    upload::remove_entry(txn, *dir, name, &DirentRow { deleted_by: txn.ctx.author, ..dirent });
+    upload::update_dir(txn, parent, -1, -i64::from(is_dir));
     Ok(Outcome::Removed(drop_link(txn, child)))
 }
 
@@ -52,6 +34,7 @@ fn rmdir(txn: &mut Transaction, dir: Ino, name: &Name) -> Result<Outcome, Refusa
 /// it open.
 pub(super) fn drop_link(txn: &mut Transaction, old: InodeRow) -> Attr {
     txn.results.changes.push(covering_lease(&old.attr));
+    super::folders::note_removed(txn, &old.attr);
     let mut new = old.clone();
     let ino = new.attr.ino;
     new.attr.unlink(txn.ctx.time);

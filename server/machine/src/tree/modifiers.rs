@@ -1,6 +1,6 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
-use super::{copies, initial_content, inode_ranges, restore, space, upload, write};
+use super::{copies, folders, initial_content, inode_ranges, restore, space, upload, write};
 use crate::command::{ClientRequest, Modifier};
 use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
@@ -25,6 +25,7 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
         (Some(Modifier::Continue { mark, ino }), Upload::Create { dir, name, new }) => {
             restore::create_successor(txn, *dir, name, new, mark, *ino)
         }
+        (Some(Modifier::Folder(share)), Upload::Setattr { ino, .. }) => folders::register(txn, *ino, *share),
         (Some(Modifier::Reserved), Upload::Clone { from, to, to_offset }) => {
             write::clone_range(txn, *from, *to, *to_offset, true)
         }

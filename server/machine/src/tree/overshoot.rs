@@ -22,12 +22,17 @@ pub fn unreserved_limit(txn: &mut Transaction, of: Resource) -> u64 {
     if !txn.ctx.allowance.unlimited[of] {
         return 0;
     }
+    let limit = txn.rows.share_limit(txn.ctx.namespace).filter(|_| of == Resource::Bytes);
+    let in_share = limit.map_or(u64::MAX, |limit| {
+        let ceiling = limit.bytes.max(limit.earlier_bytes).saturating_add(max_overshoot(&txn.ctx, of, limit.bytes));
+        ceiling.saturating_sub(txn.rows.usage_below_root(txn.ctx.namespace).bytes)
+    });
     let home = txn.rows.quota_namespace(txn.ctx.namespace);
     let row = txn.ctx.has(Feature::Overshoot).then(|| txn.rows.quota_row(home)).flatten();
-    let Some((used, Some(quota))) = row.map(|row| (row.used(of), row.quota[of])) else { return u64::MAX };
+    let Some((used, Some(quota))) = row.map(|row| (row.used(of), row.quota[of])) else { return in_share };
     let earlier_usage = txn.rows.get::<PerResource<u64>>(&earlier_usage_key(home)).unwrap_or_default();
     let ceiling = quota.max(earlier_usage[of]).saturating_add(max_overshoot(&txn.ctx, of, quota));
-    ceiling.saturating_sub(used).saturating_sub(txn.ctx.allowance.all[of])
+    ceiling.saturating_sub(used).saturating_sub(txn.ctx.allowance.all[of]).min(in_share)
 }
 
 /// Records a usage that is above the new quota. The overshoot counts from there, so that changes which mounts have

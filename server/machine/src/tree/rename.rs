@@ -3,8 +3,8 @@
 
 use super::{delete, save_inode, upload};
 use crate::history::identity;
-use crate::rows::{DirentRow, InodeRow, Transaction, covering_lease, inode_key};
-use proto::message::{Attr, FileKind, Lease, Outcome, Refusal, RenameHow};
+use crate::rows::{DirentRow, InodeRow, Transaction, inode_key};
+use proto::message::{Attr, FileKind, Lease, Outcome, Refusal, RenameHow, covering_lease};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 
@@ -74,6 +74,7 @@ pub(super) fn rename(
             if target.inode.entries > 0 {
                 return Err(Refusal::NotEmpty);
             }
+            super::folders::check_removal(txn, &target.inode.attr)?;
         }
     }
 

@@ -1,11 +1,11 @@
 //! Checks that a change fits its reservation, the quota and the disk.
 
 use super::overshoot;
-use crate::command::ClientRequest;
+use crate::command::{ClientRequest, Modifier};
 use crate::features::Feature;
 use crate::history;
 use crate::kv::Kv;
-use crate::rows::{ExtentRow, Key, Transaction, table};
+use crate::rows::{ExtentRow, HISTORY_QUOTA_MULTIPLE, Key, Transaction, table};
 use proto::message::{HistoryPressure, Op, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 
@@ -42,6 +42,8 @@ pub fn check_metadata_space(txn: &mut Transaction, request: &ClientRequest) -> R
         return Ok(());
     }
     match request.op() {
+        // Clients register folders before they can delete anything.
+        _ if matches!(request.modifier(), Some(Modifier::Folder(_))) => Ok(()),
         Some(op) if request.modifier().is_none() && op.adds_unreserved_metadata() => Err(Refusal::NoSpace),
         // A truncation is a deletion, and a mount reports `O_TRUNC` as done before the reply.
         Some(Op::Upload(Upload::Setattr { change, .. })) if change.size.is_some() => Ok(()),
@@ -84,13 +86,25 @@ pub(super) fn check_history_pressure(
 }
 
 pub fn is_blocked_by_history(txn: &mut Transaction, of: Resource) -> bool {
-    of == Resource::Bytes && history::history_pressure(txn) == HistoryPressure::WritesRefused
+    of == Resource::Bytes
+        && match history::history_pressure(txn) {
+            HistoryPressure::Normal => false,
+            // A limited share stops first, so that its history cannot block the owner's own writes.
+            HistoryPressure::HourlyMarks => txn
+                .rows
+                .share_space(txn.ctx.namespace, of)
+                .is_some_and(|share| history::expiring_bytes(txn) > share.limit.saturating_mul(HISTORY_QUOTA_MULTIPLE)),
+            HistoryPressure::WritesRefused => true,
+        }
 }
 
-/// The part of the quota that is neither used nor blocked by reservations.
+/// The part of the quota, and of a share's limit, that is neither used nor blocked by reservations.
 pub(super) fn free_quota(txn: &mut Transaction, of: Resource) -> u64 {
     let Some(row) = txn.rows.quota_row(txn.ctx.namespace) else { return u64::MAX };
     let blocked = |quota: u64| txn.ctx.allowance.all[of].saturating_sub(overshoot::max_overshoot(&txn.ctx, of, quota));
     let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(blocked(quota));
-    row.quota[of].map_or(u64::MAX, left)
+    let in_share = txn.rows.share_space(txn.ctx.namespace, of).map_or(u64::MAX, |share| {
+        share.free().saturating_sub(txn.ctx.allowance.in_share[of].saturating_sub(share.max_overshoot()))
+    });
+    row.quota[of].map_or(u64::MAX, left).min(in_share)
 }

@@ -1,17 +1,17 @@
 //! Executes the operations that create or change inodes. `rename.rs` handles renames, and `write.rs` content. All
 //! checks precede the first write, so a refused request changes nothing.
 
-use super::{accessed, acl, inode_ranges, rename, save_inode, space, write, xattr_quota};
+use super::{accessed, acl, folders, inode_ranges, rename, save_inode, space, write, xattr_quota};
 use crate::features::Feature;
 use crate::history;
 use crate::rows::{
-    DirentRow, InodeRow, NamespaceRow, Transaction, ValueRow, bytes_total, covering_lease, dirent_key, inode_key,
-    link_key, namespace_key, xattr_key,
+    DirentRow, InodeRow, NamespaceRow, Transaction, ValueRow, bytes_total, dirent_key, inode_key, link_key,
+    namespace_key, xattr_key,
 };
 use proto::chunk::SealedValue;
 use proto::message::{
     Attr, AttrChange, Cursor, FileKind, Lease, NewInode, Outcome, Owner, PerResource, Quota, Refusal, Resource, Rights,
-    Upload, XattrHow,
+    Upload, XattrHow, covering_lease,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, NamespaceId, Time};
@@ -58,7 +58,8 @@ pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInod
     space::check_space(txn, Resource::Inodes, 1, new.reserved, |_| 0)?;
     let ino = inode_ranges::new_ino(txn, new.ino)?;
 
-    let attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);
+    let mut attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);
+    folders::note_created(txn, &mut attr, new);
     let is_dir = attr.kind == FileKind::Dir;
     if let Some(target) = &new.target {
         txn.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: txn.ctx.begin() });
@@ -90,7 +91,7 @@ pub(super) fn link(
     if txn.rows.dirent(dir, name).is_some() {
         return Err(Refusal::Exists);
     }
-    if old.attr.kind == FileKind::Dir {
+    if old.attr.kind == FileKind::Dir || old.attr.folder_of().is_some() {
         return Err(Refusal::NotPermitted);
     }
     if old.attr.nlink == 0 && !is_tmpfile {

@@ -2,13 +2,14 @@
 
 use crate::features::Feature;
 use crate::rows::{
-    DirentRow, ExtentRow, Rows, Transaction, ValueRow, covering_lease, decode, dirent_key, extent_key, link_key,
-    prefix_end, table, xattr_key,
+    DirentRow, ExtentRow, Rows, Transaction, ValueRow, decode, dirent_key, extent_key, link_key, prefix_end, table,
+    xattr_key,
 };
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
 use proto::message::{
-    Attr, Cursor, FileKind, Lease, Listed, Listing, Outcome, PathLookup, Refusal, StoredExtent, View,
+    Attr, Cursor, FileKind, Lease, Listed, Listing, Outcome, PathLookup, PerResource, Refusal, Resource, StoredExtent,
+    View, covering_lease,
 };
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
@@ -312,24 +313,24 @@ fn xattrs(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
 fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
     let row = txn.rows.quota_row(txn.ctx.namespace).ok_or(Refusal::Stale)?;
     // Reserved space counts as used only while it is unavailable to others.
-    let reserved = if txn.ctx.has(Feature::Overshoot) { Default::default() } else { txn.ctx.reserved() };
-    Ok(Outcome::Statfs {
-        bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
-        bytes_used: row.bytes_used.saturating_add(reserved.bytes),
-        inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
-        inodes_used: row.inodes_used.saturating_add(reserved.inodes),
-    })
+    let reserved = if txn.ctx.has(Feature::Overshoot) { PerResource::default() } else { txn.ctx.reserved() };
+    let mut measure = |of: Resource, capacity: u64| {
+        let total = row.quota[of].unwrap_or(capacity);
+        let used = row.used(of).saturating_add(reserved[of]);
+        match txn.rows.share_space(txn.ctx.namespace, of) {
+            Some(share) => (share.limit.min(share.used.saturating_add(total.saturating_sub(used))), share.used),
+            None => (total, used),
+        }
+    };
+    let (bytes_total, bytes_used) = measure(Resource::Bytes, row.bytes_total.max(row.bytes_used));
+    let (inodes_total, inodes_used) = measure(Resource::Inodes, 1 << Ino::COUNTER_BITS);
+    Ok(Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used })
 }
 
 fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
     txn.results.reads_inode(ino);
-    let row = txn.inode(ino)?;
+    let row = super::write::file(txn, ino)?;
     let (content, attr) = (row.content(), row.attr);
-    match attr.kind {
-        FileKind::File => {}
-        FileKind::Dir => return Err(Refusal::IsDirectory),
-        _ => return Err(Refusal::Invalid),
-    }
     let attr = txn.results.note_shown(attr);
     txn.results.grants.push(Lease::Content(ino));
     txn.results.opened.push(ino);

@@ -260,7 +260,7 @@ fn trim_extent(txn: &mut Transaction, content: Ino, extent: &ExtentRow, from: u6
     freed
 }
 
-fn file(txn: &mut Transaction, ino: Ino) -> Result<InodeRow, Refusal> {
+pub(super) fn file(txn: &mut Transaction, ino: Ino) -> Result<InodeRow, Refusal> {
     let row = txn.inode(ino)?;
     match row.attr.kind {
         FileKind::File => Ok(row),

@@ -56,9 +56,10 @@ pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
     // The request does not say whether it has a reservation, so reservations are neither counted nor spent.
     let home = txn.rows.quota_namespace(txn.ctx.namespace);
     let free = txn.rows.quota_row(home).and_then(|row| Some(row.quota.bytes?.saturating_sub(row.bytes_used)));
+    let in_share = txn.rows.share_space(txn.ctx.namespace, Resource::Bytes).map(|share| share.free());
     let key = Key::new(table::META).bytes(b"overdraft").u32(home.0).done();
     let overdraft = txn.rows.get::<u64>(&key).unwrap_or(0);
-    if free.is_some_and(|free| bytes > free) {
+    if free.into_iter().chain(in_share).any(|free| bytes > free) {
         if overdraft + bytes > MAX_OVERDRAFT_BYTES {
             return Err(Refusal::QuotaExceeded);
         }

@@ -1,11 +1,11 @@
 //! Names the files whose content a check has found missing or damaged.
 
-use crate::check::Report;
-use crate::data::DataDir;
-use crate::disk::Disk;
 use crate::error::ServerError;
-use crate::store::PartitionStore;
-use crate::unreadable::{Search, UnreadableFile};
+use crate::state::check::Report;
+use crate::storage::data::DataDir;
+use crate::storage::disk::Disk;
+use crate::storage::store::PartitionStore;
+use crate::storage::unreadable::{Search, UnreadableFile};
 use proto::chunk::ChunkName;
 use std::collections::BTreeSet;
 use std::path::Path;

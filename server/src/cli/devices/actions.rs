@@ -12,9 +12,9 @@ pub fn lines(user: &UserName, mut actions: Vec<DeviceAction>) -> Vec<String> {
     actions.sort_by_key(|action| action.time);
     let mut lines = Vec::from_iter(actions.first().map(|_| "its destructive actions, newest first:".to_owned()));
     for action in actions.iter().rev() {
-        let time = chrono::DateTime::from_timestamp(action.time.secs, 0).unwrap_or_default();
+        let time = jiff::Timestamp::from_second(action.time.secs).unwrap_or_default();
         let (what, undo) = describe(user, action);
-        lines.extend([format!("{}  {what}", time.format("%Y-%m-%dT%H:%M:%SZ")), format!("  {undo}")]);
+        lines.extend([format!("{time}  {what}"), format!("  {undo}")]);
         if action.unlisted > 0 {
             lines.push(format!("  warning: {} later actions of this kind are not listed; {CHECK}", action.unlisted));
         }

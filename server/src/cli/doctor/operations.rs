@@ -1,9 +1,9 @@
 //! Tries the Kafka operations that a server needs. A managed service can lack one although the ACLs allow it.
 
 use anyhow::Context;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_base::print::report::Report;
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, LogError, Start, Topic};
-use proto::print::report::Report;
 use std::time::Duration;
 
 const FIX_RECORDS: &str = "ask the Kafka team why this principal cannot produce and consume there";

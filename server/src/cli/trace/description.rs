@@ -10,9 +10,8 @@ use proto::message::{
     Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
-use serde::Serialize;
-use serde::ser::{SerializeMap, Serializer};
-use std::fmt::{self, Display, Write as _};
+use serde::{Serialize, Serializer};
+use std::fmt::{self, Display};
 
 /// An operation's name and its fields, in display order.
 #[derive(Clone, Debug, Serialize)]
@@ -79,6 +78,7 @@ impl Description {
             Extension::Restore { mark, .. } | Extension::Continue { mark, .. } => {
                 Description::op(&envelope.request.op).with("from_mark", mark.id.0)
             }
+            Extension::Folder(share) => Description::op(&envelope.request.op).with("folder_of", share.0),
             Extension::Tmpfile => Description::op(&envelope.request.op).with("tmpfile", true),
             Extension::Whiteout { .. } => Description::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Description::op(&envelope.request.op).with("checked", true),
@@ -266,7 +266,7 @@ impl Description {
             ServerRecord::Incarnation { server, supports } => {
                 Description::new("incarnation").with("server", short(&server.0)).with("supports", *supports)
             }
-            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost, is_restore } => {
                 Description::new("epoch")
                     .with("server", short(&server.0))
                     .with("supports", *supports)
@@ -274,6 +274,7 @@ impl Description {
                     .with("volatile", *volatile)
                     .with_some("from", from.as_ref().map(|hash| short(hash)))
                     .with_some("uploads_lost", uploads_lost.then_some(true))
+                    .with_some("restore", is_restore.then_some(true))
             }
             ServerRecord::Tick { elapsed_ms, disk } => {
                 let disk = (!disk.is_enough()).then(|| format!("{disk:?}").to_lowercase());
@@ -338,15 +339,15 @@ impl Description {
 
     /// Describes a reply.
     pub fn answer(answer: &Reply) -> Description {
-        let description = match &answer.result {
-            Ok(outcome) => Description::outcome(outcome),
-            Err(refusal) => Description::refusal(*refusal),
-        };
-        description
+        Description::result(&answer.result)
             .with("at", answer.at.to_string())
             .with("pushed", answer.pushed.0)
             .with_some("granted", (!answer.granted.is_empty()).then(|| list(&answer.granted, lease)))
             .with_some("delegated", (!answer.delegated.is_empty()).then(|| list(&answer.delegated, lease)))
+    }
+
+    fn result(result: &Result<Outcome, Refusal>) -> Description {
+        result.as_ref().map_or_else(|refusal| Description::refusal(*refusal), Description::outcome)
     }
 
     pub fn refusal(refusal: Refusal) -> Description {
@@ -443,13 +444,7 @@ impl Description {
             Notification::LastNameGone(ino) => Description::new("last_name_gone").with("ino", *ino),
             Notification::Limited(of) => Description::new("limited").with("of", resource(*of)),
             Notification::GiveBack(of) => Description::new("give_back").with("of", resource(*of)),
-            Notification::Outcome { number, result } => {
-                let description = match result {
-                    Ok(outcome) => Description::outcome(outcome),
-                    Err(refusal) => Description::refusal(*refusal),
-                };
-                description.with("of", number.0)
-            }
+            Notification::Outcome { number, result } => Description::result(result).with("of", number.0),
         }
     }
 }
@@ -479,10 +474,7 @@ fn range_of_lock(range: &LockRange) -> String {
 
 /// An id's first 8 hexadecimal digits: enough to tell those of one incident apart.
 pub(super) fn short(id: &[u8]) -> String {
-    id.iter().take(4).fold(String::with_capacity(8), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("a string takes everything");
-        text
-    })
+    hex::encode(&id[..id.len().min(4)])
 }
 
 fn attributes(what: &'static str, attr: &Attr) -> Description {
@@ -576,36 +568,21 @@ impl Serialize for FieldValue {
 }
 
 fn as_map<S: Serializer>(parts: &[(&'static str, FieldValue)], out: S) -> Result<S::Ok, S::Error> {
-    let mut map = out.serialize_map(Some(parts.len()))?;
-    for (name, part) in parts {
-        map.serialize_entry(name, part)?;
-    }
-    map.end()
+    out.collect_map(parts.iter().map(|(name, part)| (name, part)))
 }
 
-macro_rules! part_from_numbers {
-    ($($number:ty),+) => {
-        $(impl From<$number> for FieldValue {
-            fn from(number: $number) -> FieldValue {
-                FieldValue::Number(number.into())
+macro_rules! part_from {
+    ($($source:ty => $variant:ident),+) => {
+        $(impl From<$source> for FieldValue {
+            fn from(value: $source) -> FieldValue {
+                FieldValue::$variant(value.into())
             }
         })+
     };
 }
 
-part_from_numbers!(u32, u64);
-
-impl From<bool> for FieldValue {
-    fn from(flag: bool) -> FieldValue {
-        FieldValue::Flag(flag)
-    }
-}
-
-impl From<Ino> for FieldValue {
-    fn from(ino: Ino) -> FieldValue {
-        FieldValue::Ino(ino)
-    }
-}
+part_from!(u32 => Number, u64 => Number, bool => Flag, Ino => Ino);
+part_from!(String => Text, &str => Text, Vec<FieldValue> => List);
 
 impl From<&Name> for FieldValue {
     /// Keeps printable UTF-8, and escapes names with other bytes or control characters.
@@ -614,24 +591,6 @@ impl From<&Name> for FieldValue {
             Ok(text) if !text.contains(|c: char| c.is_control() || c == '\\') => text.to_owned(),
             _ => name.as_bytes().escape_ascii().to_string(),
         })
-    }
-}
-
-impl From<String> for FieldValue {
-    fn from(text: String) -> FieldValue {
-        FieldValue::Text(text)
-    }
-}
-
-impl From<&str> for FieldValue {
-    fn from(text: &str) -> FieldValue {
-        FieldValue::Text(text.to_owned())
-    }
-}
-
-impl From<Vec<FieldValue>> for FieldValue {
-    fn from(parts: Vec<FieldValue>) -> FieldValue {
-        FieldValue::List(parts)
     }
 }
 

@@ -9,12 +9,12 @@ mod user_status;
 use super::Apply;
 use super::history::log_pressure;
 use crate::error::ServerError;
-use crate::login::share_login;
-use crate::partition::Partition;
-use crate::query::UserHome;
+use crate::services::login::share_login;
+use crate::state::partition::Partition;
+use crate::state::query::UserHome;
 use bytes::Bytes;
 use kfs_machine::effect::{Effect, Peer};
-use kfs_machine::{AccountRecord, AccountResult, Caller, Feature, Notice, ShareRow, StoredUser};
+use kfs_machine::{AccountRecord, AccountResult, Caller, Notice, ShareRow, StoredUser};
 use proto::login::Registration;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, Outcome, Reply, Response, Role, ShareInfo, UserName,
@@ -117,11 +117,12 @@ impl Apply {
             }
             AccountRequest::UserKey { user } => self.user_key(user).map(AccountResponse::UserKey),
             AccountRequest::CreateShare { name, .. } => self.confirm_creation(caller, name),
-            AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share } => {
-                self.forward(caller, *share, request)
-            }
+            AccountRequest::SetMembers { share, .. }
+            | AccountRequest::AmendShare { share, .. }
+            | AccountRequest::DeleteShare { share } => self.forward(caller, *share, request),
             AccountRequest::TransferShare(transfer) => self.transfer(Some(caller), transfer, now),
             AccountRequest::Shares { after } => Ok(self.shares(caller, *after)),
+            AccountRequest::ShareRoots => Ok(self.share_roots(caller)),
             AccountRequest::Share { share } => {
                 let mut info = self.share(caller, *share)?;
                 // A previous owner who repeats a transfer waits for it too.
@@ -178,8 +179,7 @@ impl Apply {
             }
             _ => return Err(AccountRefusal::Invalid),
         };
-        // The caller's partition can reach a new version a moment before partition 0.
-        if !Feature::Accounts.is_in(zero.machine.version()) || zero.machine.is_revoking(&user.name) {
+        if zero.machine.is_revoking(&user.name) {
             return Ok(AccountResponse::Pending);
         }
         if user.needs(&change, by, seen)? {
@@ -218,7 +218,19 @@ impl Apply {
         let row = self.share_row(share)?;
         let mut info = row.seen_by(&caller.user, caller.home).ok_or(AccountRefusal::NoSuchShare)?;
         info.is_owner_removed = row.owner_home != caller.home && self.is_owner_removed(&row);
+        info.folder = kfs_machine::folder(&mut self.partition_of(caller.home).store, caller.home, share);
+        kfs_machine::add_limit_and_suspensions(&mut self.partition_of(share).store, &mut info);
         Ok(info)
+    }
+
+    fn share_roots(&mut self, caller: &Caller) -> AccountResponse {
+        let store = &mut self.partition_of(caller.home).store;
+        let mut numbers = ShareRow::list(store, caller.home, NamespaceId(0), ShareInfo::MAX_PER_OWNER);
+        let is_creator = |share: ShareInfo| share.role.is_some() && share.origin.namespace() == caller.home;
+        numbers.retain(|number| self.share(caller, *number).is_ok_and(is_creator));
+        let store = &mut self.partition_of(caller.home).store;
+        let roots = numbers.into_iter().filter_map(|number| kfs_machine::share_root(store, number));
+        AccountResponse::ShareRoots(roots.filter(|root| !root.has_xattrs && root.rights.is_none()).collect())
     }
 
     fn stored_user(&mut self, name: &UserName) -> Result<StoredUser, AccountRefusal> {

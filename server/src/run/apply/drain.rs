@@ -5,7 +5,7 @@
 
 use super::{Apply, Shared};
 use crate::error::ServerError;
-use crate::query::Control;
+use crate::state::query::Control;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};

@@ -4,10 +4,11 @@
 //! chunk is on disk before the log can drop the record that carried it.
 
 use crate::error::ServerError;
-use crate::packs::Packs;
-use crate::partition::Partition;
-use crate::traffic::Traffic;
+use crate::state::partition::Partition;
+use crate::state::traffic::Traffic;
+use crate::storage::packs::Packs;
 use bytes::Bytes;
+use kfs_kafka::sockets::incidents;
 use kfs_machine::effect::Effect;
 use kfs_machine::is_referenced;
 use proto::NamespaceId;
@@ -15,7 +16,6 @@ use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report, client_version};
 use proto::frame::{Frame, frames};
 use proto::log::Topic;
-use proto::log::kafka::incidents;
 use proto::message::Outcome;
 use proto::seal::hash_of;
 use tokio::time::Instant;

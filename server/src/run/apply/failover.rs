@@ -1,4 +1,4 @@
-//! Connects the apply loop to the election in `crate::replica`. It sends and handles heartbeats, and lets only the
+//! Connects the apply loop to the election in `crate::state::replica`. It sends and handles heartbeats, and lets only the
 //! active server reply, tick, deliver decisions and trim.
 //!
 //! * A standby buffers its replies. It sends them at the record that makes it active, before any later reply.
@@ -6,18 +6,18 @@
 //!   interval to acknowledge them.
 
 use super::Apply;
-use crate::download::Balancer;
 use crate::error::ServerError;
-use crate::health::{Health, explain};
-use crate::packs::IngestPosition;
-use crate::partition::Partition;
-use crate::replica::hashes::{HashMismatch, Hashes};
-use crate::replica::reply_buffer::ReplyBuffer;
-use crate::replica::upkeep::{ClusterState, DueTasks, Upkeep};
-use crate::replica::{AppliedHeartbeat, Replica, ReplicaTiming, RoleChange};
+use crate::services::download::Balancer;
+use crate::state::health::{Health, explain};
+use crate::state::partition::Partition;
+use crate::state::replica::hashes::{HashMismatch, Hashes};
+use crate::state::replica::reply_buffer::ReplyBuffer;
+use crate::state::replica::upkeep::{ClusterState, DueTasks, Upkeep};
+use crate::state::replica::{AppliedHeartbeat, Replica, ReplicaTiming, RoleChange};
+use crate::storage::packs::IngestPosition;
 use kfs_machine::Problem;
+use kfs_machine::Registered;
 use kfs_machine::effect::Effect;
-use kfs_machine::{Feature, Registered};
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::message::{Heartbeat, Progress, ServerBody, ServerRecord};
 use proto::planted::{Bug, planted};
@@ -254,8 +254,7 @@ impl Apply {
             replica.ended(server);
         }
         if server != failover.server {
-            let understands = Feature::ForwardedDownloads.is_in(self.partitions[0].machine.version());
-            failover.balancer.heartbeat(server, understands && replica.is_current_standby(server), now);
+            failover.balancer.heartbeat(server, replica.is_current_standby(server), now);
         }
         match change {
             Some(RoleChange::Begin) => self.become_active(now),
@@ -266,11 +265,16 @@ impl Apply {
             None if incarnation == self.own.run_id() => self.resign_if_impaired(now),
             None => {}
         }
-        if !self.state.ready && self.failover.replica.as_ref().is_some_and(Replica::is_settled) {
+        self.announce_if_ready();
+        Ok(())
+    }
+
+    pub(super) fn announce_if_ready(&mut self) {
+        let is_settled = self.failover.replica.as_ref().is_some_and(Replica::is_settled);
+        if !self.state.ready && is_settled && self.settled_version().is_some() {
             self.state.ready = true;
             self.lifecycle.ready();
         }
-        Ok(())
     }
 
     pub(super) fn deregistered(&mut self, server: ServerId) {
@@ -348,7 +352,7 @@ impl Apply {
         let replica = self.failover.replica.as_mut()?;
         let poll = replica.look(ms, busy);
         if let Some(answers) = poll.heartbeat {
-            // Servers of every version stop waiting for one whose heartbeat has `ends`.
+            // The other servers stop waiting for one whose heartbeat has `ends`.
             let ends = replica.has_resigned();
             self.send_heartbeat(answers, ends, now);
         }
@@ -366,8 +370,7 @@ impl Apply {
         let servers = self.partitions[0].machine.servers();
         let heartbeat = self.failover.heartbeat(&self.partitions, servers, (answers, ends), now);
         let (body, report) = (ServerBody { record: ServerRecord::Heartbeat(heartbeat) }, self.condition(now).payload());
-        let is_stored = Feature::ServerConditions.is_in(self.partitions[0].machine.version());
-        let sent = self.own.append_with_payload(0, &body, if is_stored { &report } else { &[] });
+        let sent = self.own.append_with_payload(0, &body, &report);
         if let Some(replica) = &mut self.failover.replica {
             replica.sent(sent.number);
         }
@@ -389,10 +392,9 @@ impl Apply {
             me,
             servers: zero.servers(),
             time_ms: zero.servers().get(&me).map_or(0, |own| own.heard_ms),
-            version: self.partitions.iter().map(|partition| partition.machine.version()).min().unwrap_or(0),
             trims: zero.append_time() && !zero.volatile() && !self.failover.trimming.load(Ordering::Acquire),
         };
-        let DueTasks { trims, deregister, warn, version } = self.failover.upkeep.due(ms, &self.failover.rules, &known);
+        let DueTasks { trims, deregister, warn } = self.failover.upkeep.due(ms, &self.failover.rules, &known);
         for (server, left_ms) in warn {
             tracing::warn!(
                 "the server {server} has no recent checkpoint, which prevents log trimming; start it, or run \
@@ -407,15 +409,6 @@ impl Apply {
                 self.failover.rules.deregister_after_ms / 3_600_000
             );
             drop(self.own.append(0, ServerRecord::Deregister { server }));
-        }
-        if let Some(version) = version {
-            tracing::info!("all servers support state machine version {version}; upgrading the cluster");
-            let below = |partition: &&Partition| {
-                partition.machine.version() < version && (partition.number == 0 || !planted(Bug::VersionInOnePartition))
-            };
-            for partition in self.partitions.iter().filter(below) {
-                drop(self.own.append(partition.number, ServerRecord::Version { version }));
-            }
         }
         if !trims.is_empty() {
             self.trim(trims);

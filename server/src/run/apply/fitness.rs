@@ -4,11 +4,11 @@
 
 use super::Apply;
 use crate::error::ServerError;
-use crate::partition::Partition;
-use crate::replica::lag::Lag;
+use crate::state::partition::Partition;
+use crate::state::replica::lag::Lag;
+use kfs_kafka::sockets::incidents;
 use kfs_machine::{Condition, Conditions, Problem};
 use proto::ServerId;
-use proto::log::kafka::incidents;
 use proto::message::{DiskSpace, Progress};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The health data that decides whether this server resigns or thins history.
 #[derive(Default)]
 pub(super) struct Fitness {
-    /// The other servers' conditions as of the last heartbeat. Empty before machine version 4.
+    /// The other servers' conditions as of the last heartbeat.
     others: Conditions,
     lag: Lag,
     do_restore_points_fail: bool,

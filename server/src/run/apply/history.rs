@@ -4,12 +4,12 @@
 //! churn, then the largest old history. Nobody else's recent history gives way, so after that the disk fills up.
 
 use super::churn::Churn;
-use crate::counters::{EARLY_EXPIRY, expiry_label};
-use crate::own_records::OwnRecords;
-use crate::packs::Packs;
-use crate::partition::Partition;
+use crate::state::counters::{EARLY_EXPIRY, expiry_label};
+use crate::state::own_records::OwnRecords;
+use crate::state::partition::Partition;
+use crate::storage::packs::Packs;
 use indicatif::BinaryBytes;
-use kfs_machine::{AccountRecord, Feature, ThinningScope};
+use kfs_machine::{AccountRecord, ThinningScope};
 use proto::NamespaceId;
 use proto::message::{DiskSpace, ExpiryReason, HistoryPressure};
 use std::collections::BTreeMap;
@@ -43,13 +43,14 @@ impl LowDisk {
             return due;
         }
         let is_full = packs.disk_room() == DiskSpace::Full;
-        // Older state machine versions free these files at each tick.
-        for at in partitions.iter().filter(|at| is_full && Feature::HistoryPolicy.is_in(at.machine.version())) {
-            for namespace in at.machine.namespaces_with_dormant_files() {
-                drop(own.append_body(at.number, &AccountRecord::FreeDormantFiles { namespace }));
+        if is_full {
+            for at in partitions.iter() {
+                for namespace in at.machine.namespaces_with_dormant_files() {
+                    drop(own.append_body(at.number, &AccountRecord::FreeDormantFiles { namespace }));
+                }
             }
         }
-        let has_scopes = partitions.iter().all(|at| Feature::ThinningScopes.is_in(at.machine.version()));
+        let has_scopes = partitions.iter().all(|at| at.machine.has_thinning_scopes());
         if has_scopes && self.thin_churn(partitions, own, packs) {
             self.next_round = Some(now + ROUND);
         }

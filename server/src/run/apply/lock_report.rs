@@ -1,8 +1,8 @@
 //! Reports who holds or awaits a lock on which file.
 
 use super::Apply;
-use crate::partition::Partition;
-use crate::report::{LockedFile, Locker};
+use crate::state::partition::Partition;
+use crate::state::report::{LockedFile, Locker};
 use kfs_machine::{ShareRow, find_path};
 use proto::Ino;
 use proto::locks::{FileLocks, Held};

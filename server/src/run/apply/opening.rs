@@ -2,7 +2,8 @@
 
 use super::{Apply, Opening};
 use crate::error::ServerError;
-use crate::partition::Partition;
+use crate::state::partition::Partition;
+use kfs_machine::MIN_SERVED_VERSION;
 use proto::Epoch;
 use proto::log::Topic;
 use proto::message::ServerRecord;
@@ -42,16 +43,19 @@ impl Apply {
         for partition in 0..self.partitions.len() as u32 {
             self.open_partition(partition);
         }
-        self.publish_epoch();
         tracing::info!("replayed the log; starting server run {} in epoch {}", self.own.run_id(), epoch.0);
         Ok(())
     }
 
     /// Starts ingest and logins once the epoch has begun in all partitions. Until then, requests of the previous epoch
     /// are still accepted and may reference that epoch's uploads.
+    ///
+    /// It also waits for [`MIN_SERVED_VERSION`], so that nothing but replay meets an older version.
     pub(super) fn publish_epoch(&mut self) {
         let epoch = self.state.opening_epoch;
-        if self.partitions.iter().all(|partition| partition.machine.epoch() == epoch)
+        if self.opening.epoch.is_some()
+            && self.partitions.iter().all(|partition| partition.machine.epoch() == epoch)
+            && self.version() >= MIN_SERVED_VERSION
             && let Some(sender) = self.opening.epoch.take()
         {
             // If the services have already failed, they report that themselves.
@@ -95,7 +99,7 @@ impl Apply {
             return;
         }
         let epoch = self.state.opening_epoch;
-        let Opening { server, supports, append_time, volatile, .. } = self.opening;
+        let Opening { server, supports, append_time, volatile, is_restore, .. } = self.opening;
         let record = if self.partitions[partition as usize].machine.epoch() == epoch {
             ServerRecord::Incarnation { server, supports }
         } else {
@@ -104,7 +108,7 @@ impl Apply {
             let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_log_replaced);
             let from = foreign.map(|partition| partition.machine.dump_hash());
             let uploads_lost = self.opening.uploads_lost.contains(&partition);
-            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost }
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost, is_restore }
         };
         self.state.opening.push((partition, self.own.open(partition, epoch, record).appended));
     }

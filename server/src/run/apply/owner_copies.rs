@@ -1,9 +1,9 @@
-//! Copies a user's quota, history policy and usage to each partition where the user owns a share. Such a copy is a
-//! *mirror*.
+//! Copies a user's quota, history policy and usage to each partition where the user owns a share. Such a copy is an
+//! *owner copy*.
 
-use crate::own_records::OwnRecords;
-use crate::partition::Partition;
-use kfs_machine::{AccountRecord, Mirror, OwnerState, ShareRecord, mirrored_homes};
+use crate::state::own_records::OwnRecords;
+use crate::state::partition::Partition;
+use kfs_machine::{AccountRecord, OwnerCopy, OwnerState, ShareRecord, copied_homes};
 use proto::NamespaceId;
 use proto::message::PerResource;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ const ROUND: Duration = Duration::from_millis(250);
 const USERS_PER_ROUND: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Mirrors {
+pub(super) struct OwnerCopies {
     next_round: Option<Instant>,
     /// The home after which the next round continues. `None` once a pass has covered all users.
     cursor: Option<NamespaceId>,
@@ -24,15 +24,15 @@ pub(super) struct Mirrors {
     applied: u64,
 }
 
-impl Mirrors {
-    /// Runs a round if one is due. Returns when to call again, if any user has a mirror.
+impl OwnerCopies {
+    /// Runs a round if one is due. Returns when to call again, if any user has an owner copy.
     pub fn update(&mut self, partitions: &mut [Partition], own: &OwnRecords, now: Instant) -> Option<Instant> {
         if self.next_round <= Some(now) {
             self.next_round = Some(now + ROUND);
             let applied = partitions.iter().map(|partition| partition.next_offset).sum();
             if self.cursor.is_some() || std::mem::replace(&mut self.applied, applied) != applied {
                 let start = self.cursor.unwrap_or(NamespaceId(0));
-                let list = |partition: &mut Partition| mirrored_homes(&mut partition.store, start, USERS_PER_ROUND);
+                let list = |partition: &mut Partition| copied_homes(&mut partition.store, start, USERS_PER_ROUND);
                 let homes = BTreeSet::from_iter(partitions.iter_mut().flat_map(list));
                 self.cursor = homes.iter().nth(USERS_PER_ROUND - 1).copied();
                 self.has_users |= !homes.is_empty();
@@ -58,22 +58,22 @@ impl Owner {
         Owner { home, home_partition: own.cluster().layout().partition_of(home), states }
     }
 
-    pub fn mirror_for(&self, partition: u32) -> Mirror {
+    pub fn copy_for(&self, partition: u32) -> OwnerCopy {
         let others = || (0..).zip(&self.states).filter(|(number, _)| partition != *number);
         let used_elsewhere =
             PerResource::of(|of| others().map(|(_, state)| state.used[of]).fold(0, u64::saturating_add));
-        Mirror { home: self.home, settings: self.states[self.home_partition as usize].settings, used_elsewhere }
+        OwnerCopy { home: self.home, settings: self.states[self.home_partition as usize].settings, used_elsewhere }
     }
 
     pub fn send_changes(&self, own: &OwnRecords) {
         for (partition, state) in (0..).zip(&self.states) {
-            let mirror = self.mirror_for(partition);
-            let is_outdated = match &state.mirror {
-                Some(old) => *old != mirror,
-                None => partition == self.home_partition && mirror.used_elsewhere != PerResource::default(),
+            let owner_copy = self.copy_for(partition);
+            let is_outdated = match &state.owner_copy {
+                Some(old) => *old != owner_copy,
+                None => partition == self.home_partition && owner_copy.used_elsewhere != PerResource::default(),
             };
             if is_outdated {
-                drop(own.append_body(partition, &AccountRecord::Share(Box::new(ShareRecord::Mirror(mirror)))));
+                drop(own.append_body(partition, &AccountRecord::Share(Box::new(ShareRecord::OwnerCopy(owner_copy)))));
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Tells monitoring how far the apply loop has come.
 
 use super::Apply;
-use crate::query::Progress;
+use crate::state::query::Progress;
 use proto::log::Topic;
 use proto::message::DiskSpace;
 

@@ -3,13 +3,13 @@
 //! A compaction blocks the apply loop, so it needs a full disk, or a recently low one and a large gain. It takes at most
 //! a tenth of the time.
 
-use crate::disk::Outlook;
-use crate::disk::metadata::MetadataDisk;
 use crate::error::ServerError;
-use crate::own_records::OwnRecords;
-use crate::packs::Packs;
-use crate::partition::Partition;
-use kfs_machine::{AccountRecord, Feature};
+use crate::state::own_records::OwnRecords;
+use crate::state::partition::Partition;
+use crate::storage::disk::Outlook;
+use crate::storage::disk::metadata::MetadataDisk;
+use crate::storage::packs::Packs;
+use kfs_machine::AccountRecord;
 use proto::message::DiskSpace;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -41,7 +41,6 @@ impl Reclaimer {
             // While a tick is in flight Kafka may be down, and records would pile up.
             if machine.is_disk_full()
                 && tick_in_flight.is_none()
-                && Feature::ExhaustedDisk.is_in(machine.version())
                 && kfs_machine::is_marked_exhausted(store) != is_exhausted
             {
                 drop(own.append_body(*number, &AccountRecord::Exhausted { is_exhausted }));

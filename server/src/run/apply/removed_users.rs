@@ -3,9 +3,9 @@
 //! Only partition 0 knows the users. A home is ownerless if that partition has passed its number and lists no user for
 //! it. This holds however far the other partitions are ahead, and also finds users that an older server removed.
 
-use crate::own_records::OwnRecords;
-use crate::partition::Partition;
-use kfs_machine::{AccountRecord, Feature, UsersRow, deleted_share, homes_below, next_to_erase};
+use crate::state::own_records::OwnRecords;
+use crate::state::partition::Partition;
+use kfs_machine::{AccountRecord, UsersRow, deleted_share, homes_below, next_to_erase};
 use proto::NamespaceId;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -44,9 +44,7 @@ impl RemovedUsers {
 
     fn search(&mut self, partitions: &mut [Partition]) {
         // A removed user can write until the revocation is complete.
-        if partitions.iter().any(|partition| !Feature::Erasure.is_in(partition.machine.version()))
-            || !partitions[0].machine.pending_revocations().is_empty()
-        {
+        if !partitions[0].machine.pending_revocations().is_empty() {
             return;
         }
         let users = UsersRow::read(&mut partitions[0].store);

@@ -1,8 +1,8 @@
 //! Reports who stores what and who is connected, for commands and metrics.
 
 use super::Apply;
-use crate::report::{Report, SessionReport, Storage};
-use crate::traffic::Flow;
+use crate::state::report::{Report, SessionReport, Storage};
+use crate::state::traffic::Flow;
 use kfs_machine::{Caller, ReportRequest, StoredUsage};
 use proto::NamespaceId;
 use proto::login::CredentialId;

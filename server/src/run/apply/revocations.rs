@@ -1,8 +1,8 @@
 //! Delivers partition 0's pending revocations to every partition, and reports when their sessions have ended.
 
-use crate::own_records::OwnRecords;
-use crate::partition::Partition;
-use kfs_machine::{AccountRecord, Feature};
+use crate::state::own_records::OwnRecords;
+use crate::state::partition::Partition;
+use kfs_machine::AccountRecord;
 use proto::Position;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Revocations {
             let mut is_done = true;
             for partition in partitions.iter_mut() {
                 let is_applied = revocation.is_applied(&mut partition.store);
-                if !is_applied && Feature::Accounts.is_in(partition.machine.version()) {
+                if !is_applied {
                     send(Some(partition.number), AccountRecord::Revoke(revocation.clone()));
                 }
                 is_done &= is_applied && partition.machine.revoked_sessions(&revocation).is_empty();

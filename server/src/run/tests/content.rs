@@ -1,8 +1,8 @@
 //! Tests of content in a whole server: garbage collection, repair and full disks.
 
 use super::*;
-use crate::disk::full::{FaultyDisk, LowDisk};
-use crate::maintenance::{LogLookup, Maintenance};
+use crate::services::maintenance::{LogLookup, Maintenance};
+use crate::storage::disk::full::{FaultyDisk, LowDisk};
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::Position;
 use proto::chunk::WrappedKey;
@@ -63,7 +63,7 @@ async fn freed_content_is_dropped_after_a_checkpoint() {
     let punch = Upload::Fallocate { ino, offset: 0, len: 6000, how: FallocateHow::Clear };
     assert!(client.call(Op::Upload(punch)).await.result.is_ok());
     server.crash().await;
-    let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
+    let report = crate::state::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
     let server = fixture.start().await;
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
@@ -180,7 +180,7 @@ async fn on_a_volatile_log_a_reply_waits_for_its_content_to_be_ingested() {
         assert!(written.await.result.is_ok());
     }
     server.crash().await;
-    let report = crate::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
+    let report = crate::state::check::check(&fixture.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());
 }
 
@@ -443,9 +443,9 @@ async fn a_repair_is_retried_after_a_kafka_outage() {
 }
 
 #[kfs_macros::simulated_test]
-async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
+async fn a_removed_users_content_is_freed_despite_a_restart_and_a_namesake() {
     let fixture = Fixture::new();
-    let server = super::restart::start(&fixture, NewLog::Refuse, 2).await;
+    let server = super::restart::start(&fixture, NewLog::Refuse).await;
     let mut chunks = Vec::new();
     for user in ["gone", "kept"] {
         fixture.add_user(user, b"secret").await;
@@ -459,7 +459,7 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
     fixture.add_user("gone", b"another person").await;
     server.stop().await.expect("stops cleanly");
 
-    let server = super::restart::start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
+    let server = super::restart::start(&fixture, NewLog::Refuse).await;
     let deadline = Instant::now() + 3 * WAIT;
     while collect(&server) == 0 {
         assert!(Instant::now() < deadline);
@@ -471,7 +471,7 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
 
 #[kfs_macros::simulated_test]
 async fn only_a_transfers_oldest_unused_uploads_go_early() {
-    use crate::maintenance::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
+    use crate::services::maintenance::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
     let fixture = Fixture::new();
     let server = fixture.start().await;
     fixture.add_user("ann", b"secret").await;

@@ -4,7 +4,7 @@ use super::*;
 use crate::backup::Backup;
 use crate::backup::manifest::Manifest;
 use crate::backup::progress::Progress;
-use crate::store::PartitionStore;
+use crate::storage::store::PartitionStore;
 use proto::chunk::WrappedKey;
 use proto::log::Layout;
 use proto::message::{Piece, Source, Upload, WriteAt};
@@ -83,7 +83,8 @@ async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
     let backup = Backup::open(dir.path(), &fixture.data(), None, Arc::new(fixture.log.clone())).expect("opens");
     let copied = backup.run(None, &Arc::new(Progress::new())).await.expect_err("is refused").to_string();
     server.stop().await.expect("stops");
-    let checked = crate::check::check(&fixture.data(), None, &Disk::default()).expect_err("is refused").to_string();
+    let checked =
+        crate::state::check::check(&fixture.data(), None, &Disk::default()).expect_err("is refused").to_string();
     assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
     let data = DataDir::open(&fixture.data(), None).expect("opens");
     data.begin_state_copy().and_then(|()| data.end_state_copy()).expect("clears the marker for the final check");
@@ -155,7 +156,7 @@ fn open_rows(data: &Path, partition: u32) -> anyhow::Result<PartitionStore> {
 
 /// A digest of all that a server would use.
 fn contents(data: &Path, partition: u32) -> anyhow::Result<blake3::Hash> {
-    let report = crate::check::check(data, None, &Disk::default())?;
+    let report = crate::state::check::check(data, None, &Disk::default())?;
     report.ensure_sound(data).map_err(|error| error.context(report.to_string()))?;
     let (identity, scratch) = (Identity::read(data, None)?, tempfile::tempdir()?);
     let key_file = scratch.path().join("key");

@@ -2,9 +2,9 @@
 
 use super::content::{file, reference};
 use super::*;
-use crate::disk::{Databases, Files, Space};
-use crate::packs::TAIL_BYTES;
-use crate::s3::mock::MockS3;
+use crate::storage::disk::{Databases, Files, Space};
+use crate::storage::packs::TAIL_BYTES;
+use crate::storage::s3::mock::MockS3;
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::chunk::CHUNK_BYTES;
 use proto::durability::{ChunkState, Query, Report};

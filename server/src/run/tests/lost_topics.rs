@@ -3,7 +3,7 @@
 use super::content::{file, first_pack, flip_a_bit, reference, upload_one_pack};
 use super::replicas::while_time_passes;
 use super::*;
-use crate::packs::{IngestPosition, Packs};
+use crate::storage::packs::{IngestPosition, Packs};
 
 /// A copy of the log in which the lost partitions are empty.
 async fn log_without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
@@ -352,7 +352,7 @@ async fn a_state_copy_keeps_content_that_only_the_receiver_has() {
     a.stop().await.expect("stops cleanly");
     // Undo the damage, because the fixture checks the source's data directory too.
     flip_a_bit(&fixture);
-    let report = crate::check::check(&dirs[1], None, &Disk::default()).expect("checks");
+    let report = crate::state::check::check(&dirs[1], None, &Disk::default()).expect("checks");
     assert_eq!((report.violations().count, report.packs.orphans), (0, 0), "{report}");
 }
 
@@ -367,7 +367,7 @@ async fn uploads_trimmed_before_their_ingest_are_detected_in_any_epoch() {
     }
     packs.flush().expect("flushed");
     log.append(Topic::Chunks, 0, Bytes::from_static(b"an upload")).await.expect("appended");
-    let changed = || crate::ingest::changed(&log, &packs).expect("compares").unexpected;
+    let changed = || crate::services::ingest::changed(&log, &packs).expect("compares").unexpected;
     assert!(changed().is_none());
     log.trim(Topic::Chunks, 0, 1).expect("trims");
     assert!(matches!(changed(), Some(ServerError::RecordsGone { partition: 0, .. })));

@@ -1,8 +1,8 @@
 //! The cluster key is replaced without loss, wherever the command is killed.
 
 use super::*;
-use crate::data::key;
 use crate::run::rekey::{Intent, Rekey, replace_key};
+use crate::storage::data::key;
 use proto::log::Layout;
 use proto::message::Refusal;
 

@@ -6,10 +6,10 @@ mod impaired;
 
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
-use crate::own_records::OwnRecords;
-use crate::packs::TAIL_BYTES;
-use crate::replica::ReplicaTiming;
-use crate::state_copy::receive::{CopyStats, StateCopyError, take};
+use crate::services::state_copy::receive::{CopyStats, StateCopyError, take};
+use crate::state::own_records::OwnRecords;
+use crate::state::replica::ReplicaTiming;
+use crate::storage::packs::TAIL_BYTES;
 use kfs_machine::MACHINE_VERSION;
 use proto::ServerId;
 use proto::chunk::CHUNK_BYTES;
@@ -339,7 +339,7 @@ async fn a_new_server_bootstraps_from_a_busy_cluster_and_becomes_active() {
     };
     assert_eq!(client.download(inline).await, (Served::Chunk(inline), Bytes::from(vec![5; 50_000])));
     b.stop().await.expect("stops cleanly");
-    let report = crate::check::check(&new, None, &Disk::default()).expect("checks");
+    let report = crate::state::check::check(&new, None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().count, 0, "{report}");
 }
 
@@ -544,7 +544,7 @@ async fn after_log_loss_one_server_starts_an_epoch_and_the_other_bootstraps() {
     let error = fixture.try_run(dirs[0].clone()).await.err().expect("refused").to_string();
     assert!(error.contains("kfs-server epoch --from"), "{error}");
     begin(&fixture).await.expect("begins").stop().await.expect("stops cleanly");
-    assert_eq!(crate::data::epoch(&dirs[0]).expect("noted"), proto::Epoch(7));
+    assert_eq!(crate::storage::data::epoch(&dirs[0]).expect("noted"), proto::Epoch(7));
     assert!(!mark.exists());
 
     let a = fixture.run(dirs[0].clone()).await;

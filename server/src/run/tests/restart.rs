@@ -1,12 +1,11 @@
 //! Restarts after Kafka has deleted or lost records.
 
 use super::*;
-use crate::admin::AdminError;
 use proto::message::{Quota, Refusal, ServerRecord};
 use proto::{Position, ServerId};
 
-pub(super) async fn start(fixture: &Fixture, on_new_log: NewLog, supports: u32) -> TestServer {
-    let config = ServerConfig { on_new_log, supports, ..ServerConfig::new(fixture.data()) };
+pub(super) async fn start(fixture: &Fixture, on_new_log: NewLog) -> TestServer {
+    let config = ServerConfig { on_new_log, ..ServerConfig::new(fixture.data()) };
     let server = TestServer::start(config, Arc::new(fixture.log.clone())).expect("starts");
     server.ready().await.expect("becomes ready");
     server
@@ -15,7 +14,7 @@ pub(super) async fn start(fixture: &Fixture, on_new_log: NewLog, supports: u32) 
 #[kfs_macros::simulated_test]
 async fn a_cleanly_stopped_server_starts_on_an_emptied_log() {
     let fixture = Fixture::new();
-    let mut server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
+    let mut server = start(&fixture, NewLog::Refuse).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let root = Ino::root(client.done.namespace);
@@ -26,7 +25,7 @@ async fn a_cleanly_stopped_server_starts_on_an_emptied_log() {
             let (_, end) = fixture.log.bounds(Topic::Requests, partition).expect("bounds");
             fixture.log.trim(Topic::Requests, partition, end).expect("trims");
         }
-        server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
+        server = start(&fixture, NewLog::Refuse).await;
         assert_eq!(client.call(mkdir(root, name)).await.result, Err(Refusal::Exists));
     }
     server.stop().await.expect("stops cleanly");
@@ -49,20 +48,20 @@ async fn create_orphaned_namespaces(fixture: &Fixture, numbers: [u32; 2]) {
 #[kfs_macros::simulated_test]
 async fn new_users_never_get_the_namespaces_of_a_lost_import() {
     let fixture = Fixture::new();
-    start(&fixture, NewLog::Refuse, 1).await.stop().await.expect("stops cleanly");
+    start(&fixture, NewLog::Refuse).await.stop().await.expect("stops cleanly");
     // The epoch skips 256 namespaces, so the second new user would get 258.
     create_orphaned_namespaces(&fixture, [258, 700]).await;
-    let server = start(&fixture, NewLog::NewEpochAnyway, 1).await;
-    let users = [spec("ann", b"secret"), spec("bob", b"secret")];
-    let refused = fixture.admin().await.user_add(&users).await;
-    assert!(matches!(refused, Err(AdminError::Refused { reason: Refusal::Exists, .. })), "{refused:?}");
-    server.stop().await.expect("stops cleanly");
+    std::fs::write(
+        fixture.data().join("epoch.begun"),
+        "1
+",
+    )
+    .expect("writes");
+    start(&fixture, NewLog::NewEpochOnly).await.stop().await.expect("stops cleanly");
 
-    let server = start(&fixture, NewLog::Refuse, MACHINE_VERSION).await;
+    let server = start(&fixture, NewLog::Refuse).await;
     let mut admin = fixture.admin().await;
-    let upgraded = async { while admin.status(&fixture.log).await.expect("replies").version < MACHINE_VERSION {} };
-    tokio::time::timeout(3 * WAIT, upgraded).await.expect("the version is raised");
-    admin.user_add(&users).await.expect("adds");
+    admin.user_add(&[spec("ann", b"secret"), spec("bob", b"secret")]).await.expect("adds");
     let namespaces: Vec<u32> = admin.user_list().await.expect("lists").iter().map(|user| user.namespace.0).collect();
     assert_eq!(namespaces, [701, 702]);
     server.stop().await.expect("stops cleanly");

@@ -26,7 +26,7 @@ async fn restore_at(backup: &Fixture, unix_s: i128) -> (Epoch, Ino, NamespaceId)
 #[kfs_macros::simulated_test]
 async fn two_restores_of_one_backup_share_no_numbers() {
     let backup = Fixture::new();
-    let server = start(&backup, NewLog::Refuse, 1).await;
+    let server = start(&backup, NewLog::Refuse).await;
     backup.add_user("ann", b"secret").await;
     server.stop().await.expect("stops cleanly");
 

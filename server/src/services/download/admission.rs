@@ -3,8 +3,8 @@
 //! A request for an absent chunk occupies its slot until it times out, so each session has its own limit. Requests
 //! beyond it are dropped, and the client retries them.
 
+use kfs_base::mutex::lock;
 use proto::SessionId;
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

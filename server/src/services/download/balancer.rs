@@ -4,8 +4,8 @@
 //! partition of `reads` belongs to one available server, whose caches stay warm for it. Load above that server's share
 //! goes to the least loaded one, so a single busy partition also uses all servers.
 
+use kfs_base::mutex::lock;
 use proto::ServerId;
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;

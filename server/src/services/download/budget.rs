@@ -2,9 +2,9 @@
 //!
 //! A permit is granted while any of the budget is left, so usage exceeds the limit by less than one permit.
 
+use kfs_base::fair_queue::FairQueue;
+use kfs_base::mutex::lock;
 use proto::SessionId;
-use proto::fair_queue::FairQueue;
-use proto::mutex::lock;
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;
 

@@ -2,12 +2,12 @@
 //!
 //! Caching a chunk's block hashes saves a read of them, or of the whole chunk if its pack stores none.
 
-use crate::packs::Packs;
+use crate::storage::packs::Packs;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use lru::LruCache;
 use proto::chunk::{BlockHashes, BlockSet, ChunkName};
 use proto::message::PartialDownload;
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 
@@ -49,7 +49,7 @@ impl Excerpts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::Disk;
+    use crate::storage::disk::Disk;
     use proto::log::Topic;
     use proto::seal::hash_of;
     use proto::{Epoch, SessionId};

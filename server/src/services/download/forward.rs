@@ -7,13 +7,13 @@
 use super::admission::{Admission, AdmissionSlot};
 use super::balancer::{BATCH_BYTES, Balancer, Target};
 use super::{ChunkServer, ReadRequest};
-use crate::counters::FORWARDED;
-use crate::sessions::Sessions;
+use crate::state::counters::FORWARDED;
+use crate::state::sessions::Sessions;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::chunk::{BlockSet, ChunkName};
 use proto::frame::{Frame, Kind, record_hash};
 use proto::log::Topic;
-use proto::mutex::lock;
 use proto::seal::{Context, Direction, Head, Key, open, seal};
 use proto::{NamespaceId, ServerId, SessionId, task};
 use serde::{Deserialize, Serialize};

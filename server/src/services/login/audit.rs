@@ -3,9 +3,9 @@
 //! In OPAQUE only the client detects a wrong password. Unless it reports that, the server just sees a login that never
 //! finishes. Such a login counts as failed once its challenge has expired.
 
+use kfs_base::mutex::lock;
 use proto::login::{CredentialId, HALF_STATE_MS};
 use proto::message::UserName;
-use proto::mutex::lock;
 use proto::seal::hash_of;
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -1,7 +1,7 @@
 //! Issues tickets: for a home namespace after a login, and for a share on request of a home session.
 
-use crate::query::UserHome;
-use crate::sessions::SHARE_MARKER;
+use crate::state::query::UserHome;
+use crate::state::sessions::SHARE_MARKER;
 use bytes::Bytes;
 use kfs_machine::effect::Peer;
 use kfs_machine::limits::limits;
@@ -24,7 +24,8 @@ pub(crate) fn share_login(
     share: &ShareInfo,
     view: UserHome,
 ) -> Result<Bytes, AccountRefusal> {
-    let role = share.role.ok_or(AccountRefusal::NoSuchShare)?;
+    // Released clients know no better refusal. Newer ones then look the share up.
+    let role = share.role.filter(|_| !share.suspended.contains(&caller.user)).ok_or(AccountRefusal::NoSuchShare)?;
     let request = hash_of(format!("{} {at}", home.session).as_bytes());
     let key = cluster.ticket_key().derive("kfs 2026-12 share session key v1", &request);
     let id = [&hash_of(key.as_bytes())[..7], SHARE_MARKER, &share.namespace.0.to_be_bytes()].concat();
@@ -47,7 +48,7 @@ pub(crate) fn share_login(
     Ok(ShareLogin::encode(done, ticket.key))
 }
 
-/// A login's result without the user's keys and the server's time.
+/// A login's result without the user's keys, the server's time and the cluster's version.
 pub(super) fn issue(
     cluster: &ClusterKey,
     ticket: &Ticket,
@@ -72,5 +73,6 @@ pub(super) fn issue(
         window_bytes: if volatile { WINDOW_BYTES_VOLATILE } else { WINDOW_BYTES },
         quote_ms: limits().quote_ms,
         server_time_ms: 0,
+        machine_version: None,
     })
 }

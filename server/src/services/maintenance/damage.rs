@@ -2,8 +2,8 @@
 
 use super::{Maintenance, offload};
 use crate::error::ServerError;
-use crate::query::Query;
-use crate::unreadable::Search;
+use crate::state::query::Query;
+use crate::storage::unreadable::Search;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@
 
 use super::{Maintenance, SESSIONS_PER_QUERY, UPLOADS_PER_QUERY};
 use crate::error::ServerError;
-use crate::query::Query;
+use crate::state::query::Query;
 use proto::chunk::ChunkName;
 use proto::log::REQUEST_PARTITIONS;
 use proto::{NamespaceId, SessionId};

@@ -3,10 +3,11 @@
 //! Sampling has its own thread, so that scrapes neither wait for Kafka nor add to its load.
 
 use super::trimming::Trimming;
-use crate::query::{Offsets, Probe};
-use proto::log::kafka::{KafkaSettings, audit};
+use crate::state::query::{Offsets, Probe};
+use kfs_base::metrics::Scrape;
+use kfs_kafka::KafkaSettings;
+use kfs_kafka::admin::audit;
 use proto::log::{Log, LogError, Start, Topic};
-use proto::metrics::Scrape;
 use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime};

@@ -1,10 +1,9 @@
 //! Metrics of what the users store, and of the server's disks.
 
-use crate::disk::metadata::is_same_filesystem;
-use crate::report::Storage;
+use crate::state::report::Storage;
+use crate::storage::disk::metadata::is_same_filesystem;
+use kfs_base::metrics::Scrape;
 use kfs_machine::StoredUsage;
-use proto::message::UserName;
-use proto::metrics::Scrape;
 use std::path::{Path, PathBuf};
 
 /// The most users that one metric names.
@@ -21,9 +20,14 @@ pub(super) fn collect(storage: &Storage, scrape: &Scrape) {
     scrape.gauge("kfs_server_files", "Files, directories and symlinks of all users.", sum(|usage| usage.files));
     scrape.gauge("kfs_server_users", "Users, including disabled ones.", storage.names.len() as f64);
     let largest = highest(storage, |usage| Some(usage.total_bytes() as f64));
-    scrape.user_gauges("kfs_server_user_stored_bytes", "Files, history and snapshots of the largest users.", largest);
+    scrape.gauges(
+        "kfs_server_user_stored_bytes",
+        "user",
+        "Files, history and snapshots of the largest users.",
+        largest,
+    );
     let help = "Used part of the quota, for the users nearest to it.";
-    scrape.user_gauges("kfs_server_user_quota_ratio", help, highest(storage, quota_ratio));
+    scrape.gauges("kfs_server_user_quota_ratio", "user", help, highest(storage, quota_ratio));
 }
 
 /// Each filesystem once. The data directory's has no label.
@@ -37,8 +41,9 @@ pub(super) fn disks(data: &Path) -> Vec<(&'static str, PathBuf)> {
     disks
 }
 
-fn highest(storage: &Storage, value: fn(&StoredUsage) -> Option<f64>) -> Vec<(&UserName, f64)> {
-    let values = storage.names.iter().filter_map(|(home, name)| Some((name, value(storage.by_home.get(home)?)?)));
+fn highest(storage: &Storage, value: fn(&StoredUsage) -> Option<f64>) -> Vec<(&str, f64)> {
+    let values =
+        storage.names.iter().filter_map(|(home, name)| Some((name.as_str(), value(storage.by_home.get(home)?)?)));
     let mut values = Vec::from_iter(values);
     values.sort_by(|a, b| b.1.total_cmp(&a.1));
     values.truncate(MAX_USERS);
@@ -56,6 +61,7 @@ mod tests {
     use super::*;
     use proto::NamespaceId;
     use proto::message::Quota;
+    use proto::message::UserName;
 
     #[test]
     fn only_the_largest_users_and_those_nearest_their_quota_get_series() {
@@ -72,7 +78,7 @@ mod tests {
                 .collect(),
         };
         let (largest, fullest) = (highest(&storage, |usage| Some(usage.bytes as f64)), highest(&storage, quota_ratio));
-        assert_eq!((largest.len(), largest[0].0.as_str(), largest[19].1), (MAX_USERS, "u99", 80.0));
-        assert_eq!((fullest.len(), fullest[0].0.as_str(), fullest[0].1), (MAX_USERS, "u3", 0.9));
+        assert_eq!((largest.len(), largest[0].0, largest[19].1), (MAX_USERS, "u99", 80.0));
+        assert_eq!((fullest.len(), fullest[0].0, fullest[0].1), (MAX_USERS, "u3", 0.9));
     }
 }

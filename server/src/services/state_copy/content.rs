@@ -5,7 +5,7 @@
 
 use super::PARALLEL_READS;
 use super::receive::{CopyStats, PullClient, StateCopyError};
-use crate::packs::{NeededChunks, PackError, Packs, SpareUploads};
+use crate::storage::packs::{NeededChunks, PackError, Packs, SpareUploads};
 use futures_util::future::join_all;
 use proto::Epoch;
 use proto::chunk::ChunkName;

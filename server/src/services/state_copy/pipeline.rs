@@ -4,7 +4,7 @@
 //! carries, so lost, repeated or reordered replies cannot leave a gap. An older source sends one page without a
 //! payload.
 
-use crate::packs::NeededChunks;
+use crate::storage::packs::NeededChunks;
 use proto::message::{StateCopyPart, StateCopyReply};
 use proto::seal::{Key, hash_of};
 use std::time::Duration;

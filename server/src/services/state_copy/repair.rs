@@ -1,8 +1,8 @@
 //! Fetches single chunks from other servers. It uses the state copy requests, which every version serves.
 
 use super::receive::{PullClient, StateCopyError, begin};
-use crate::packs::Packs;
-use crate::query::{Peers, Query, QuerySender};
+use crate::state::query::{Peers, Query, QuerySender};
+use crate::storage::packs::Packs;
 use anyhow::Result;
 use kfs_machine::Registered;
 use proto::chunk::ChunkName;

@@ -2,13 +2,13 @@
 
 use super::pipeline::{self, BATCH_TIME, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
-use crate::backup_age;
-use crate::data::salvage;
 use crate::error::ServerError;
-use crate::maintenance::{LogLookup, Maintenance};
-use crate::packs::{NeededChunks, PackError};
-use crate::query::Query;
-use crate::store::state_copy::{PinnedCheckpoint, StoreReader};
+use crate::services::maintenance::{LogLookup, Maintenance};
+use crate::state::query::Query;
+use crate::storage::backup_age;
+use crate::storage::data::salvage;
+use crate::storage::packs::{NeededChunks, PackError};
+use crate::storage::store::state_copy::{PinnedCheckpoint, StoreReader};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::chunk::{CHUNK_BYTES, ChunkName};

@@ -1,8 +1,8 @@
 //! The blocking queries of monitoring.
 
 use super::{Control, Query};
-use crate::report::Storage;
-use crate::unreadable::UnreadableFile;
+use crate::state::report::Storage;
+use crate::storage::unreadable::UnreadableFile;
 use kfs_machine::Condition;
 use proto::log::Topic;
 use proto::message::DiskSpace;

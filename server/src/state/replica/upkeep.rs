@@ -1,5 +1,4 @@
-//! Plans the active server's periodic tasks: trimming the log, deregistering dead servers and raising the state machine
-//! version.
+//! Plans the active server's periodic tasks: trimming the log and deregistering dead servers.
 
 use super::ReplicaTiming;
 use kfs_machine::Registered;
@@ -27,8 +26,6 @@ pub struct DueTasks {
     pub deregister: Vec<ServerId>,
     /// Servers that prevent trimming, each with the milliseconds until it is deregistered.
     pub warn: Vec<(ServerId, u64)>,
-    /// The version that every partition below it is raised to.
-    pub version: Option<u32>,
 }
 
 #[derive(Default)]
@@ -48,8 +45,6 @@ pub struct ClusterState<'a> {
     pub servers: &'a BTreeMap<ServerId, Registered>,
     /// The current time, on the scale of [`Registered::progressed_ms`].
     pub time_ms: i64,
-    /// The lowest version of any partition.
-    pub version: u32,
     /// Whether trimming is allowed now. A volatile log is never trimmed.
     pub trims: bool,
 }
@@ -100,9 +95,6 @@ impl Upkeep {
                 due.warn.push((*id, left_ms));
             }
         }
-        let supported = known.servers.values().map(|server| server.supports);
-        let supported = if planted(Bug::VersionTooEarly) { supported.max() } else { supported.min() };
-        due.version = supported.filter(|supported| *supported > known.version);
         if known.trims {
             for partition in 0..REQUEST_PARTITIONS {
                 for (topic, before) in first_needed_offsets(known.servers, partition) {
@@ -136,7 +128,7 @@ mod tests {
     use super::*;
     use proto::RunId;
 
-    fn server(supports: u32, progressed_ms: i64, at: &[(u32, u64, u64)]) -> Registered {
+    fn server(progressed_ms: i64, at: &[(u32, u64, u64)]) -> Registered {
         let progress = |(partition, checkpointed, ingested): &(u32, u64, u64)| {
             let (partition, checkpointed, ingested) = (*partition, *checkpointed, *ingested);
             (partition, Progress { partition, checkpointed, ingested, ..Progress::default() })
@@ -144,7 +136,7 @@ mod tests {
         Registered {
             ended: false,
             incarnation: RunId([0; 16]),
-            supports,
+            supports: kfs_machine::MACHINE_VERSION,
             answers: false,
             heard_ms: progressed_ms,
             progressed_ms,
@@ -155,10 +147,8 @@ mod tests {
     #[test]
     fn the_slowest_server_limits_trimming_until_it_is_deregistered() {
         let (me, slow) = (ServerId([1; 16]), ServerId([2; 16]));
-        let mut servers = BTreeMap::from([
-            (me, server(2, 1000, &[(0, 100, 50), (1, 10, 0)])),
-            (slow, server(1, 1000, &[(0, 20, 70)])),
-        ]);
+        let mut servers =
+            BTreeMap::from([(me, server(1000, &[(0, 100, 50), (1, 10, 0)])), (slow, server(1000, &[(0, 20, 70)]))]);
         let rules = ReplicaTiming {
             upkeep_every_ms: 30,
             deregister_after_ms: 500,
@@ -167,21 +157,21 @@ mod tests {
         };
         let mut upkeep = Upkeep::default();
         let due = |upkeep: &mut Upkeep, servers: &BTreeMap<_, _>, now_ms: u64, time_ms| {
-            upkeep.due(now_ms, &rules, &ClusterState { me, servers, time_ms, version: 1, trims: true })
+            upkeep.due(now_ms, &rules, &ClusterState { me, servers, time_ms, trims: true })
         };
         let first = due(&mut upkeep, &servers, 0, 1400);
         assert_eq!(first.warn, [(slow, 100)]);
         assert_eq!(first.trims, [(Topic::Requests, 0, 19), (Topic::Chunks, 0, 49)]);
-        assert_eq!((first.deregister, first.version), (vec![], None));
+        assert_eq!(first.deregister, vec![]);
         assert_eq!(due(&mut upkeep, &servers, 29, 9999), DueTasks::default(), "too soon");
         let second = due(&mut upkeep, &servers, 30, 1500);
         assert_eq!((second.trims, second.deregister), (vec![], vec![slow]));
         servers.remove(&slow);
         let third = due(&mut upkeep, &servers, 60, 99_999);
         assert_eq!(third.trims, [(Topic::Requests, 0, 99), (Topic::Requests, 1, 9)]);
-        assert_eq!((third.deregister, third.version), (vec![], Some(2)));
+        assert_eq!(third.deregister, vec![]);
         // A jump of the broker's clock alone deregisters no server.
-        servers.insert(slow, server(2, 1500, &[]));
+        servers.insert(slow, server(1500, &[]));
         let jumped = due(&mut upkeep, &servers, 90, 9_999_999);
         assert_eq!(jumped.deregister, vec![]);
         assert_eq!(due(&mut upkeep, &servers, 120, 9_999_999).deregister, vec![slow]);
@@ -192,13 +182,13 @@ mod tests {
     #[test]
     fn no_server_is_deregistered_during_a_kafka_outage() {
         let (me, slow) = (ServerId([1; 16]), ServerId([2; 16]));
-        let servers = BTreeMap::from([(me, server(1, 0, &[])), (slow, server(1, 0, &[]))]);
+        let servers = BTreeMap::from([(me, server(0, &[])), (slow, server(0, &[]))]);
         let rules = ReplicaTiming::default();
         let mut upkeep = Upkeep::default();
         // Times are counted in polls of 30 s each.
         let mut due = |poll: u64, log_poll: u64| {
             let time_ms = log_poll as i64 * 30_000;
-            let known = ClusterState { me, servers: &servers, time_ms, version: 1, trims: true };
+            let known = ClusterState { me, servers: &servers, time_ms, trims: true };
             upkeep.due(poll * 30_000, &rules, &known).deregister
         };
         let (hour, day) = (120, 24 * 120);

@@ -4,7 +4,8 @@
 //! cover values instead of text, and leave out the bucket's address, so the files can still be edited.
 
 use super::{DataError, Identity, ServerFile, damaged_identity, io};
-use proto::small_file::{self, Survives};
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -43,7 +44,7 @@ pub(super) fn add_if_missing(dir: &Path, identity: &Identity) -> Result<(), Data
     match stored.checksums {
         Some([_, key, _]) if key == SUSPENDED => rewrite(dir, |text| text.replacen(SUSPENDED, &checksums[1], 1)),
         Some(_) => Ok(()),
-        None => rewrite(dir, |text| format!("checksums = {checksums:?}\n{}", text.trim_start_matches('\u{feff}'))),
+        None => rewrite(dir, |text| format!("checksums = {checksums:?}\n{text}")),
     }
 }
 
@@ -56,7 +57,7 @@ pub(super) fn suspend_for_key(dir: &Path) -> Result<(), DataError> {
 fn rewrite(dir: &Path, change: impl FnOnce(&str) -> String) -> Result<(), DataError> {
     let (path, new) = (dir.join("server.toml"), dir.join("server.toml.new"));
     let replace = || -> std::io::Result<()> {
-        let (text, old) = (fs::read_to_string(&path)?, fs::metadata(&path)?);
+        let (text, old) = (kfs_base::text::decode(&fs::read(&path)?)?, fs::metadata(&path)?);
         small_file::commit(File::create(&new)?, &new, &path, Survives::New, |file| {
             file.set_permissions(old.permissions())?;
             fchown(&file, Some(old.uid()), Some(old.gid()))?;

@@ -2,9 +2,10 @@
 
 use super::{DataDir, DataError, Identity, ServerFile, checksums, damaged, io, lock, read_recovery};
 use anyhow::ensure;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use proto::Epoch;
 use proto::keys::ClusterKey;
-use proto::small_file::{self, Survives};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, chown};

@@ -3,7 +3,7 @@
 //! Its checkpoints give damaged rows valid checksums, so only the marker keeps them from passing as sound.
 
 use super::{DataDir, DataError, damaged, write_new};
-use crate::disk::verified::REPAIR;
+use crate::storage::disk::verified::REPAIR;
 use std::path::Path;
 
 const MARKER: &str = "salvaged";

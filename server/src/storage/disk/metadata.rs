@@ -5,7 +5,7 @@
 
 use super::verified::REPAIR;
 use super::{Databases, Disk, Outlook, Space, reserve_bytes};
-use crate::data_error::DataError;
+use crate::storage::data_error::DataError;
 use proto::message::DiskSpace;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;

@@ -8,7 +8,7 @@
 
 use super::saved_hashes::{self, Hashes};
 use foldhash::quality::FixedState;
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use redb::backends::FileBackend;
 use redb::{BackendError, Database, DatabaseError, StorageBackend, StorageError};
 use std::fs::File;

@@ -5,7 +5,8 @@
 //! another copy of the data directory.
 
 use super::{PackError, Packs, pack_number, pack_path};
-use crate::s3::{self, Bucket};
+use crate::storage::s3;
+use crate::storage::s3::Bucket;
 use kfs_machine::limits::limits;
 use proto::chunk::ChunkName;
 use std::collections::BTreeSet;

@@ -358,7 +358,8 @@ impl Buffers {
             self.writing = Some(full.clone());
             JobKind::Pack(full)
         } else {
-            JobKind::Stage(self.filling.unstaged().collect())
+            let unstaged = &self.filling.order[self.filling.staged_count..];
+            JobKind::Stage(unstaged.iter().map(|name| (*name, self.filling.chunks[name].clone())).collect())
         };
         Some(Job { kind, updates: std::mem::take(&mut self.updates), refused: Vec::new(), upto: Some(self.added) })
     }
@@ -420,9 +421,5 @@ impl Buffer {
     /// The chunks that are staged in the index database.
     pub fn staged(&self) -> &[ChunkName] {
         &self.order[..self.staged_count]
-    }
-
-    fn unstaged(&self) -> impl Iterator<Item = (ChunkName, Bytes)> {
-        self.order[self.staged_count..].iter().map(|name| (*name, self.chunks[name].clone()))
     }
 }

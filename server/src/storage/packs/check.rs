@@ -4,8 +4,8 @@
 use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
 use super::{PackError, pack_number, pack_path};
-use crate::disk::{Disk, Wait};
-use crate::s3::Bucket;
+use crate::storage::disk::{Disk, Wait};
+use crate::storage::s3::Bucket;
 use kfs_machine::check::Violations;
 use proto::chunk::ChunkName;
 use proto::keys::ClusterId;

@@ -4,10 +4,10 @@
 //! Einziger, Friedman and Manes, "TinyLFU", 2017).
 
 use bytes::Bytes;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use lru::LruCache;
-use proto::bytes_lru::BytesLru;
 use proto::chunk::ChunkName;
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 

@@ -1,6 +1,6 @@
 //! Tracks disk operations in flight. A hung disk returns no error, so only their age reveals it.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;

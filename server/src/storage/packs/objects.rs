@@ -1,8 +1,8 @@
 //! Reads and writes pack files, in a directory or in a bucket.
 
 use super::PackError;
-use crate::disk::Disk;
-use crate::s3::{Bucket, Upload};
+use crate::storage::disk::Disk;
+use crate::storage::s3::{Bucket, Upload};
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::future::try_join_all;

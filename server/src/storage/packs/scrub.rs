@@ -3,7 +3,7 @@
 
 use super::buffers::Buffers;
 use super::{PackError, Packs};
-use crate::unreadable::UnreadableFile;
+use crate::storage::unreadable::UnreadableFile;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::planted::{Bug, planted};

@@ -4,7 +4,7 @@
 //! in Kafka.
 
 use super::Packs;
-use crate::disk::{Outlook, Space};
+use crate::storage::disk::{Outlook, Space};
 use bytes::Bytes;
 use kfs_machine::limits::limits;
 use proto::message::{DiskSpace, Outcome, PreflightResponse, Reply, Response};

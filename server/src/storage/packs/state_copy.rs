@@ -3,7 +3,7 @@
 use super::buffers::{Buffers, IndexTask};
 use super::index::Index;
 use super::{CheckpointBoundary, PackError, Packs};
-use crate::disk::Disk;
+use crate::storage::disk::Disk;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::{Epoch, NamespaceId};
@@ -75,20 +75,6 @@ impl NeededChunks {
 /// Chunks to drop between two keepalive requests to the source server: a few seconds of work.
 const DROPS_PER_STEP: usize = 10_000;
 
-/// Prepares the existing packs in `dir` for a state copy by dropping the chunks that it does not need. Needed chunks
-/// stay, because chunks are immutable and this may be the last intact copy.
-///
-/// Call it with `after` as `None`, then with each name that it returns.
-pub fn reuse(
-    dir: &Path,
-    cluster: [u8; 16],
-    disk: &Disk,
-    needed: &NeededChunks,
-    after: Option<ChunkName>,
-) -> Result<Option<ChunkName>, PackError> {
-    Index::open(dir, cluster, disk)?.keep_only(after, |(name, _)| needed.contains(name), DROPS_PER_STEP)
-}
-
 /// Local uploads that a state copy's rows do not reference. They stay if the source still has them.
 #[derive(Default)]
 pub(crate) struct SpareUploads(BTreeSet<ChunkName>);
@@ -97,7 +83,11 @@ impl SpareUploads {
     /// The most uploads to keep: up to 128 GiB of content. Any others are transferred again.
     const MAX_CHUNKS: usize = 1 << 18;
 
-    /// Like [`reuse`], but keeps and collects the unreferenced uploads.
+    /// Prepares the existing packs in `dir` for a state copy by dropping the chunks that it does not need. Needed
+    /// chunks stay, because chunks are immutable and this may be the last intact copy. Unreferenced uploads stay too,
+    /// and are collected here.
+    ///
+    /// Call it with `after` as `None`, then with each name that it returns.
     pub fn reuse(
         &mut self,
         dir: &Path,

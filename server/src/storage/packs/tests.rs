@@ -6,8 +6,8 @@ mod faults;
 mod garbage;
 
 use super::*;
-use crate::disk::Databases;
-use crate::disk::full::FaultyDisk;
+use crate::storage::disk::Databases;
+use crate::storage::disk::full::FaultyDisk;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use proto::SessionId;
@@ -258,15 +258,17 @@ async fn a_state_copy_keeps_only_the_local_chunks_that_it_needs() {
 
     let mut needed = NeededChunks::default();
     chunks.iter().chain(&late).filter(|(name, _)| name.offset % 3 == 0).for_each(|(name, _)| needed.add(name));
-    assert_eq!(reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).expect("it is sound"), None);
+    let mut spare = SpareUploads::default();
+    assert_eq!(spare.reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).expect("it is sound"), None);
     let packs = open(dir.path());
+    spare.drop_unconfirmed(&packs).expect("dropped");
     assert_eq!(offsets(&packs, usize::MAX), [0, 3, 6, 9, 12, 15, 18, 30]);
     assert_eq!(packs.read(&chunks[2].0).await.expect("readable"), Some(chunks[2].1.clone()));
     assert!(packs.ingested().expect("readable").is_empty());
     drop(packs);
 
     std::fs::write(dir.path().join(INDEX_FILE), vec![7; 1 << 20]).expect("written");
-    let error = reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).err();
+    let error = spare.reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).err();
     assert!(matches!(error, Some(PackError::IndexDamaged { .. })), "{error:?}");
 }
 

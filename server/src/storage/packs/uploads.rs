@@ -4,8 +4,8 @@
 //! content in the index, and further uploads wait in Kafka once the buffer is full.
 
 use super::{PackError, WRITE_TIMEOUT};
-use crate::s3::reports_no_space;
-use proto::mutex::lock;
+use crate::storage::s3::reports_no_space;
+use kfs_base::mutex::lock;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;

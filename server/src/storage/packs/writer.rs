@@ -3,7 +3,7 @@
 use super::buffers::{Buffer, Buffers, IndexTask, IndexUpdates, Job, JobKind};
 use super::index::{ChunkLocation, NewPack};
 use super::{PackError, Shared, pack_path};
-use crate::s3::Upload;
+use crate::storage::s3::Upload;
 use crate::text::panic_reason;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};

@@ -4,7 +4,7 @@
 //! its peak since the last compaction. Pages also have overhead, so that estimate is usually too low.
 
 use super::{META, PartitionStore, StoreError};
-use crate::disk::allocated_bytes;
+use crate::storage::disk::allocated_bytes;
 use redb::{CompactionError, Database, ReadableDatabase, WriteTransaction};
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 
 use super::overlay::Gaps;
 use super::{CHECKPOINT, Checkpoint, DatabaseFile, FORMAT, META, PartitionStore, ROWS, StoreError, StoredCheckpoint};
-use crate::disk::Disk;
+use crate::storage::disk::Disk;
 use kfs_machine::kv::Kv;
 use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase};
 use std::path::Path;

@@ -140,7 +140,7 @@ proptest! {
 #[test]
 fn a_full_disk_stops_a_checkpoint_and_the_one_before_stays() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let full = crate::disk::full::FaultyDisk::default();
+    let full = crate::storage::disk::full::FaultyDisk::default();
     let open = || PartitionStore::open(dir.path(), 3, CLUSTER, CACHE, &full.disk()).expect("opens");
     let (mut store, _) = open();
     store.put(b"a", b"1");

@@ -13,7 +13,6 @@ impl World {
 /// A writer whose time slice in the root has begun, and a second session.
 fn bursting() -> (World, Client, Client) {
     let mut world = World::new();
-    world.upgrade();
     let (mut writer, other) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
     let effects = world.burst(&mut writer, Burst::Acquire);
     assert_eq!(reply_of(&effects, &writer).unwrap().delegated, [DIR_ROOT]);
@@ -49,7 +48,6 @@ fn a_holder_that_does_not_flush_is_recalled() {
 #[test]
 fn a_view_never_runs_after_a_later_change_of_its_session() {
     let (mut world, mut writer, mut reader, _, dir) = delegated_root();
-    world.upgrade();
     world.expect_queued(&mut reader, lookup(dir, "new"));
     world.send(&mut writer, confirm(1));
     world.burst(&mut writer, Burst::Renew { dir: ROOT });
@@ -67,7 +65,6 @@ fn a_view_never_runs_after_a_later_change_of_its_session() {
 #[test]
 fn acquiring_waits_until_other_leases_are_gone() {
     let mut world = World::new();
-    world.upgrade();
     let (mut writer, mut reader) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut reader, ROOT);
     let effects = world.burst(&mut writer, Burst::Acquire);
@@ -78,8 +75,7 @@ fn acquiring_waits_until_other_leases_are_gone() {
 
 #[test]
 fn a_file_linked_in_two_directories_is_acquired_from_version_6() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 5 });
+    let mut world = World::at_version(5);
     let (mut linker, mut reader) = (world.open(DELEGABLE), world.open(1));
     let (file, dir) = (world.mkfile(&mut reader, ROOT, "f"), world.mkdir(&mut reader, ROOT, "d"));
     world.entry(&mut reader, link(file, dir, "g"));
@@ -87,7 +83,7 @@ fn a_file_linked_in_two_directories_is_acquired_from_version_6() {
     assert_eq!(world.call_extended(&mut linker, getattr.clone(), acquire.clone()), Err(Refusal::NotDirectory));
     assert_eq!(world.delegated_to(&linker), []);
 
-    world.server_record(ServerRecord::Version { version: 6 });
+    world.upgrade_to(6);
     let (effects, lease) = (world.send_extended(&mut linker, getattr, acquire), Lease::Inode(file));
     assert_eq!((recalls(&effects, &reader), reply_of(&effects, &linker)), (vec![(1, vec![lease])], None));
     assert_eq!(reply_of(&world.send(&mut reader, confirm(1)), &linker).unwrap().delegated, [lease]);
@@ -123,8 +119,7 @@ fn a_change_outside_a_burst_recalls_at_once_and_keeps_the_directory_shared() {
 
 #[test]
 fn the_extensions_need_version_3_and_fitting_requests() {
-    let (mut world, _, mut client, ..) = delegated_root();
-    world.server_record(ServerRecord::Version { version: 2 });
+    let (mut world, _, mut client, ..) = delegated_root_in(World::at_version(2));
     let foreign = Extension::Burst(Burst::Renew { dir: Ino::root(NamespaceId(32)) });
     let misfits = [
         (unlink(ROOT, "f"), Extension::NoRecall),

@@ -16,7 +16,6 @@ struct Sleeper {
 impl Sleeper {
     fn new() -> Sleeper {
         let mut world = World::new();
-        world.upgrade();
         let client = &mut world.open(1);
         let (locked, unlinked) = (world.mkfile(client, ROOT, "locked"), world.mkfile(client, ROOT, "unlinked"));
         world.call(client, unlink(ROOT, "unlinked")).expect("unlinks");
@@ -127,7 +126,6 @@ fn an_unlinked_file_goes_when_another_client_needs_its_quota() {
 #[test]
 fn a_file_that_another_client_deletes_is_not_kept_for_a_silent_one() {
     let (mut world, _, mut other, ino) = two_sessions();
-    world.upgrade();
     world.pass_ms(EXPIRY_MS / 2);
     world.call(&mut other, unlink(ROOT, "f")).expect("unlinks");
     world.pass_ms(EXPIRY_MS / 2);

@@ -5,12 +5,6 @@ use super::*;
 
 const GIB: u64 = 1 << 30;
 
-fn limited_at_version_7(bytes: u64) -> (World, Client) {
-    let (mut world, client) = limited(bytes);
-    world.server_record(ServerRecord::Version { version: 7 });
-    (world, client)
-}
-
 fn allowance(keep: u64, extra: u64) -> Op {
     Op::Session(SessionOp::Reserve { of: Resource::Bytes, keep, need: 0, extra, part: false })
 }
@@ -25,7 +19,7 @@ fn is_recalled(effects: &[Effect], client: &Client) -> bool {
 
 #[test]
 fn an_allowance_is_half_of_the_free_quota_and_does_not_count_as_used() {
-    let (mut world, mut a) = limited_at_version_7(1000);
+    let (mut world, mut a) = limited_at(7, 1000);
     assert_eq!(reserved(world.call(&mut a, allowance(0, 100))), (100, false));
     assert_eq!(reserved(world.call(&mut a, allowance(100, GIB))), (400, false));
     assert_eq!(reserved(world.call(&mut a, allowance(500, GIB))), (0, false));
@@ -34,7 +28,7 @@ fn an_allowance_is_half_of_the_free_quota_and_does_not_count_as_used() {
 
 #[test]
 fn an_allowance_yields_to_an_unreserved_write_and_to_a_lower_quota() {
-    let (mut world, mut a) = limited_at_version_7(1000);
+    let (mut world, mut a) = limited_at(7, 1000);
     let mut b = world.open(2);
     let file = world.mkfile(&mut b, ROOT, "b");
     world.call(&mut a, allowance(0, 400)).expect("reserves");
@@ -50,7 +44,7 @@ fn an_allowance_yields_to_an_unreserved_write_and_to_a_lower_quota() {
 
 #[test]
 fn a_silent_session_blocks_nobody_and_its_writes_are_still_accepted() {
-    let (mut world, mut laptop) = limited_at_version_7(1000);
+    let (mut world, mut laptop) = limited_at(7, 1000);
     let mut desktop = world.open(2);
     let file = world.mkfile(&mut laptop, ROOT, "a");
     world.call(&mut laptop, allowance(0, 500)).expect("reserves");
@@ -70,7 +64,6 @@ fn a_silent_session_blocks_nobody_and_its_writes_are_still_accepted() {
 fn no_number_of_sessions_or_claims_exceeds_the_overshoot() {
     for (quota, overshoot) in [(GIB / 2, GIB), (100 * GIB, 25 * GIB)] {
         let (mut world, _) = limited(quota);
-        world.upgrade();
         for number in 2..40 {
             let mut greedy = world.open(number);
             let claims = [allowance(0, u64::MAX), reserve(u64::MAX, u64::MAX), whatever_is_left(u64::MAX)];
@@ -85,8 +78,7 @@ fn no_number_of_sessions_or_claims_exceeds_the_overshoot() {
 
 #[test]
 fn a_session_that_ignores_a_new_quota_is_bounded_from_the_usage_at_that_time() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 7 });
+    let mut world = World::at_version(7);
     let mut a = world.open(1);
     let file = world.mkfile(&mut a, ROOT, "a");
     let len = 1 << 19;
@@ -100,7 +92,7 @@ fn a_session_that_ignores_a_new_quota_is_bounded_from_the_usage_at_that_time() {
 
 #[test]
 fn an_expired_reservation_is_renewed_only_as_far_as_it_fits() {
-    let (mut world, mut a) = limited_at_version_7(1000);
+    let (mut world, mut a) = limited_at(7, 1000);
     assert!(!is_recalled(&world.send(&mut a, allowance(400, 0)), &a));
     assert_eq!(world.machine.activity().reserved_bytes, 400);
     assert!(is_recalled(&world.send(&mut a, allowance(1001, 0)), &a));
@@ -110,7 +102,7 @@ fn an_expired_reservation_is_renewed_only_as_far_as_it_fits() {
 #[test]
 fn many_sleeping_mounts_leave_an_allowance_and_the_whole_quota() {
     const ALLOWANCE: u64 = 128 << 20;
-    let (mut world, mut last) = limited_at_version_7(3 * GIB);
+    let (mut world, mut last) = limited_at(7, 3 * GIB);
     for number in 2..30 {
         let mut laptop = world.open(number);
         let (kept, _) = reserved(world.call(&mut laptop, allowance(0, ALLOWANCE)));
@@ -125,7 +117,6 @@ fn many_sleeping_mounts_leave_an_allowance_and_the_whole_quota() {
 #[test]
 fn a_session_without_its_equal_part_has_the_larger_allowances_recalled_once() {
     let (mut world, mut first) = limited(1200);
-    world.upgrade();
     assert_eq!(reserved(world.call(&mut first, allowance(0, GIB))).0, 600);
     let [mut second, mut third] = [2, 3].map(|number| world.open(number));
     assert!(!is_recalled(&world.send(&mut second, allowance(0, GIB)), &first), "300 is the equal part");

@@ -14,7 +14,6 @@ fn set_xattr(ino: Ino, bytes: usize) -> Op {
 #[test]
 fn only_growth_needs_quota() {
     let (mut world, mut a) = limited(1000);
-    world.server_record(ServerRecord::Version { version: 5 });
     let (dir, file) = (world.mkdir(&mut a, ROOT, "d"), world.mkfile(&mut a, ROOT, "f"));
     world.entry(&mut a, set_xattr(dir, 600));
     assert_eq!(world.call(&mut a, set_xattr(file, 401)), Err(Refusal::QuotaExceeded));
@@ -31,8 +30,7 @@ fn only_growth_needs_quota() {
 
 #[test]
 fn the_upgrade_charges_in_steps_while_a_user_over_the_quota_reads_and_deletes() {
-    let (mut world, mut a) = limited(1000);
-    world.server_record(ServerRecord::Version { version: 4 });
+    let (mut world, mut a) = limited_at(4, 1000);
     let dirs = Vec::from_iter((0..1030).map(|number| world.mkdir(&mut a, ROOT, &number.to_string())));
     for dir in &dirs {
         world.entry(&mut a, set_xattr(*dir, 200));
@@ -40,7 +38,7 @@ fn the_upgrade_charges_in_steps_while_a_user_over_the_quota_reads_and_deletes() 
     assert_eq!(used(&mut world, &mut a).1, 0);
     audit(&world);
 
-    world.server_record(ServerRecord::Version { version: 5 });
+    world.upgrade_to(5);
     assert_eq!(used(&mut world, &mut a).1, 1024 * 200);
     // One pair on each side of the cursor.
     for number in [0, 1024] {
@@ -60,7 +58,6 @@ fn the_upgrade_charges_in_steps_while_a_user_over_the_quota_reads_and_deletes() 
 #[test]
 fn calls_that_an_older_mount_has_completed_get_a_bounded_overdraft() {
     let (mut world, mut a) = limited(1000);
-    world.server_record(ServerRecord::Version { version: 5 });
     for number in 0..130 {
         let op = set_xattr(world.mkdir(&mut a, ROOT, &number.to_string()), 64 << 10);
         let request = Request { local: true, ..Request::bare(Acked::default(), world.now(), op) };

@@ -115,8 +115,7 @@ fn a_replayed_append_belongs_to_the_user_who_replays_it() {
 
 #[test]
 fn a_running_session_has_an_author_from_the_upgrade_on() {
-    let world = &mut World::new();
-    world.server_record(ServerRecord::Version { version: 2 });
+    let world = &mut World::at_version(2);
     let client = &mut world.enter(1, User::Owner, None).expect("opens");
     let file = world.mkfile(client, ROOT, "file");
     assert_eq!(writers(&versions(world, client, "file")), ["-"]);

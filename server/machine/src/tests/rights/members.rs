@@ -40,8 +40,7 @@ fn only_members_leave_and_nobody_else_loses_access() {
 
 #[test]
 fn machine_version_2_does_not_know_leaving() {
-    let mut world = World::new();
-    world.server_record(ServerRecord::Version { version: 2 });
+    let mut world = World::at_version(2);
     let home = &mut world.enter(1, User::Writer, None).expect("opens");
     assert_eq!(world.call_extended(home, Extension::CARRIER, leave_call()), Err(Refusal::NotUnderstood));
 }

@@ -1,9 +1,9 @@
 //! The transfer of a share with its usage and history, and its deletion by an administrator.
 
 use super::*;
-use crate::{Caller, HistoryLimit, Mirror, PolicyChange, ShareRecord, deleted_share, is_referenced};
+use crate::{Caller, HistoryLimit, OwnerCopy, PolicyChange, ShareRecord, deleted_share, is_referenced};
 use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
-use proto::message::{PerResource, ShareTransfer, TransferProof};
+use proto::message::{HandoverProof, PerResource, ShareHandover};
 
 /// A home in another partition.
 const REMOTE: NamespaceId = NamespaceId(17);
@@ -22,25 +22,25 @@ fn append(world: &mut World, record: ShareRecord) {
     world.effects(&record);
 }
 
-fn recipient(world: &mut World, home: NamespaceId, quota_bytes: Option<u64>) -> Mirror {
+fn recipient(world: &mut World, home: NamespaceId, quota_bytes: Option<u64>) -> OwnerCopy {
     let mut settings = world.machine.owner_state(&mut world.kv, home).settings;
     (settings.quota.bytes, settings.quota_decision) = (quota_bytes, Some(world.last_position()));
-    Mirror { home, settings, used_elsewhere: PerResource::default() }
+    OwnerCopy { home, settings, used_elsewhere: PerResource::default() }
 }
 
-fn request(world: &mut World, to: User, home: NamespaceId) -> Box<ShareTransfer> {
+fn request(world: &mut World, to: User, home: NamespaceId) -> Box<ShareHandover> {
     let share = row(world);
     let info = share.seen_by(&share.owner, share.owner_home).expect("the owner's view");
     let secret = ShareSecret::derive(&NamespaceKey::generate(1), SHARE, &info.salt);
     let key = |name, home| UserKey::new(name, home, KeyPair::generate().public());
     let (to, previous) = (key(to.key().name, home), key(share.owner, share.owner_home));
-    let mut transfer = ShareTransfer::new(&secret, &info, &to, Some(&previous)).expect("valid keys");
-    transfer.to.proof = Some(TransferProof::by_administrator(&info, &secret, &NamespaceKey::generate(1)));
+    let mut transfer = ShareHandover::new(&secret, &info, &to, Some(&previous)).expect("valid keys");
+    transfer.to.proof = Some(HandoverProof::by_administrator(&info, &secret, &NamespaceKey::generate(1)));
     Box::new(transfer)
 }
 
 /// Applies the record even if the check refuses it, and then again.
-fn transfer(world: &mut World, by: User, to: User, recipient: Mirror) -> Result<(), AccountRefusal> {
+fn transfer(world: &mut World, by: User, to: User, recipient: OwnerCopy) -> Result<(), AccountRefusal> {
     let (transfer, by) = (request(world, to, recipient.home), Some(caller(by)));
     let result = world.machine.check_transfer(&mut world.kv, by.as_ref(), &transfer, &recipient);
     let record = ShareRecord::Transfer { by, transfer, recipient };
@@ -73,8 +73,7 @@ fn only_the_owner_transfers_a_share_or_has_changes_forwarded() {
 #[test]
 fn a_transfers_proof_is_stored_from_version_5() {
     for version in [4, 5] {
-        let mut world = World::new();
-        world.server_record(proto::message::ServerRecord::Version { version });
+        let mut world = World::at_version(version);
         let mut home = world.enter(1, User::Owner, None).expect("opens");
         world.account(&mut home, AccountRequest::CreateShare { name: name("share"), origin: ROOT }).expect("creates");
         world.set_members(&mut home, &MEMBERS).expect("grants");
@@ -101,6 +100,20 @@ fn open_sessions_continue_with_their_new_rights() {
     let mut sent = row(&mut world).seen_by(&name, home).expect("the owner's view");
     sent.encode_owner();
     assert_eq!((sent.role, &sent.members[0].user.name), (Some(Role::Writer), &name), "what an older client sees");
+}
+
+#[test]
+fn a_late_member_who_becomes_the_owner_reads_all_history_and_so_does_the_previous_owner() {
+    let Fixture { mut world, mut home, shared, .. } = Fixture::new();
+    world.set_members(&mut home, &[(User::Stranger, Role::Writer)]).expect("grants");
+    let mut old = world.enter(9, User::Owner, Some(Role::Owner)).expect("opens");
+    let mut new = world.enter(10, User::Stranger, Some(Role::Writer)).expect("opens");
+    let extension = Some(Extension::At { mark: shared.mark, cache: false });
+    let read = &Case { needs: Role::Reader, op: lookup(shared.root, "file"), extension };
+    assert_eq!(world.refusal_of(&mut new, read), Some(Refusal::Stale));
+    let to = recipient(&mut world, User::Stranger.key().home, None);
+    transfer(&mut world, User::Owner, User::Stranger, to).expect("transfers");
+    assert_eq!((world.refusal_of(&mut old, read), world.refusal_of(&mut new, read)), (None, None));
 }
 
 #[test]
@@ -215,8 +228,7 @@ fn the_request_needs_a_home_session_version_3_and_a_valid_login() {
     let Fixture { mut world, .. } = Fixture::new();
     let transfer = request(&mut world, User::Stranger, REMOTE);
     let call = Extension::Account(Box::new(AccountRequest::TransferShare(transfer.clone())));
-    let mut older = World::new();
-    older.server_record(ServerRecord::Version { version: 2 });
+    let mut older = World::at_version(2);
     for (world, role, refusal) in
         [(&mut world, Some(Role::Owner), Refusal::NotPermitted), (&mut older, None, Refusal::NotUnderstood)]
     {

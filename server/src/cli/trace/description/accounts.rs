@@ -2,7 +2,7 @@
 
 use super::{Description, list};
 use kfs_machine::{AccountRecord, ShareRecord, ShareRequest, StatusRequest};
-use proto::message::{AccountRequest, CredentialChange, ShareTransfer};
+use proto::message::{AccountRequest, CredentialChange, ShareHandover};
 
 impl Description {
     pub(super) fn account_request(request: &AccountRequest) -> Description {
@@ -13,6 +13,7 @@ impl Description {
             AccountRequest::ChangeCredential { change, .. } => credential_change(change),
             AccountRequest::UserKey { user } => Description::new("user-key").with("of", user.to_string()),
             AccountRequest::Shares { after } => Description::new("shares").with("after", after.0),
+            AccountRequest::ShareRoots => Description::new("share-roots"),
             AccountRequest::Share { share } => Description::new("share").with("share", share.0),
             AccountRequest::Ticket { share } => Description::new("share-ticket").with("share", share.0),
             AccountRequest::LeaveShare { share, .. } => Description::new("leave-share").with("share", share.0),
@@ -21,12 +22,15 @@ impl Description {
                 .with("share", share.0)
                 .with("key_epoch", *key_epoch)
                 .with("members", list(members, |member| format!("{}:{}", member.user.name, member.role).into())),
+            AccountRequest::AmendShare { share, change, .. } => {
+                Description::new("amend-share").with("share", share.0).with("change", format!("{change:?}"))
+            }
             AccountRequest::DeleteShare { share } => Description::new("delete-share").with("share", share.0),
             AccountRequest::TransferShare(transfer) => share_transfer(transfer),
         }
     }
 
-    pub(in crate::trace) fn account_record(record: &AccountRecord) -> Description {
+    pub(in crate::cli::trace) fn account_record(record: &AccountRecord) -> Description {
         match record {
             AccountRecord::Admin { user, request, .. } => {
                 Description::account_request(request).with("of", user.to_string())
@@ -71,14 +75,14 @@ impl Description {
                 }
                 ShareRecord::Transfer { transfer, .. } => share_transfer(transfer),
                 ShareRecord::Destroy { share } => Description::new("destroy-share").with("share", share.0),
-                ShareRecord::Mirror(mirror) => Description::new("mirror-quota").with("home", mirror.home.0),
+                ShareRecord::OwnerCopy(owner_copy) => Description::new("mirror-quota").with("home", owner_copy.home.0),
             },
             AccountRecord::Revoked { decision } => Description::new("revoked").with("decision", decision.to_string()),
         }
     }
 }
 
-fn share_transfer(transfer: &ShareTransfer) -> Description {
+fn share_transfer(transfer: &ShareHandover) -> Description {
     Description::new("transfer-share")
         .with("share", transfer.share.0)
         .with("owner", transfer.to.entry.user.name.to_string())

@@ -1,14 +1,14 @@
 //! Responds to transfers, to administrators' requests about shares, and to owners of shares in other partitions.
 
 use super::{Apply, PAGE_ENTRIES, needs_checkpoint};
-use crate::partition::Partition;
-use crate::run::apply::mirrors::Owner;
+use crate::run::apply::owner_copies::Owner;
+use crate::state::partition::Partition;
 use kfs_machine::{
     self, AccountRecord, AccountResult, Caller, ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareRow,
     TransferKeys,
 };
 use proto::keys::PublicKey;
-use proto::message::{AccountRefusal, AccountRequest, AccountResponse, ShareTransfer, UserKey, UserName};
+use proto::message::{AccountRefusal, AccountRequest, AccountResponse, ShareHandover, UserKey, UserName};
 use proto::{Name, NamespaceId};
 use tokio::time::Instant;
 
@@ -32,7 +32,7 @@ impl Apply {
     }
 
     /// Transfers a share. `by` is `None` for an administrator.
-    pub(super) fn transfer(&mut self, by: Option<&Caller>, transfer: &ShareTransfer, now: Instant) -> AccountResult {
+    pub(super) fn transfer(&mut self, by: Option<&Caller>, transfer: &ShareHandover, now: Instant) -> AccountResult {
         let to = &transfer.to.entry.user;
         if self.user_key(&to.name)? != *to {
             return Err(AccountRefusal::Conflict);
@@ -46,7 +46,7 @@ impl Apply {
             return Ok(if self.is_in_force(&share, now) { AccountResponse::Done } else { AccountResponse::Pending });
         }
         let number = self.partition_of(share.namespace).number;
-        let recipient = Owner::read(&mut self.partitions, &self.own, to.home).mirror_for(number);
+        let recipient = Owner::read(&mut self.partitions, &self.own, to.home).copy_for(number);
         let Partition { machine, store, .. } = self.partition_of(share.namespace);
         machine.check_transfer(store, by, transfer, &recipient)?;
         if by.is_some() && kfs_machine::is_disabled(&mut self.partitions[0].store, to.home) {

@@ -1,7 +1,7 @@
 //! Responds to an administrator's requests about disabled users and memberships.
 
 use super::{Apply, PAGE_ENTRIES, needs_checkpoint};
-use crate::partition::Partition;
+use crate::state::partition::Partition;
 use kfs_machine::{Memberships, ShareRow, StatusRequest, StatusResponse, StatusResult, StoredUser};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Role};

@@ -7,7 +7,7 @@ use super::*;
 use crate::backup::manifest::Manifest;
 use crate::backup::restore::Restore;
 use crate::backup::{Backup, progress};
-use crate::packs::PACK_BYTES;
+use crate::storage::packs::PACK_BYTES;
 use std::fs;
 use tokio::sync::Notify;
 

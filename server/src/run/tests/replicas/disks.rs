@@ -1,8 +1,8 @@
 //! Failover from servers whose disks hang or fail.
 
 use super::*;
-use crate::disk::full::FaultyDisk;
-use crate::packs::PACK_BYTES;
+use crate::storage::disk::full::FaultyDisk;
+use crate::storage::packs::PACK_BYTES;
 
 /// The server's heartbeats continue, because applying the log does not need the pack files at once.
 /// Virtual time would stand still during the hung read.

@@ -1,7 +1,7 @@
 //! Starts from saved page hashes.
 
-use crate::disk::{Databases, Disk, Files, ServerFiles};
-use crate::store::{Checkpoint, PartitionStore};
+use crate::storage::disk::{Databases, Disk, Files, ServerFiles};
+use crate::storage::store::{Checkpoint, PartitionStore};
 use kfs_machine::kv::Kv;
 use proto::Epoch;
 use redb::{Database, ReadableDatabase, TableDefinition};

@@ -2,8 +2,8 @@
 
 use super::keys::fresh_key;
 use super::{CHUNKS, ChunkLocation, FRESH, Index, IndexUpdates, LOCATIONS, PINS, STAGED};
-use crate::packs::export::{Exported, ExportedChunk};
-use crate::packs::{NeededChunks, PackError};
+use crate::storage::packs::export::{Exported, ExportedChunk};
+use crate::storage::packs::{NeededChunks, PackError};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use proto::NamespaceId;

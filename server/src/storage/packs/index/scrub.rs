@@ -1,7 +1,7 @@
 //! Stores the progress of the scrub.
 
 use super::{Index, IndexUpdates, META, PACKS};
-use crate::packs::PackError;
+use crate::storage::packs::PackError;
 use serde::{Deserialize, Serialize};
 
 const SCRUB_PASS: &str = "scrub pass";

@@ -1,7 +1,7 @@
 //! Lists the packs with unused space, so that garbage collection does not scan all packs.
 
 use super::{Index, PACKS, Tables};
-use crate::packs::PackError;
+use crate::storage::packs::PackError;
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
 
 /// [`Fill`], used bytes and pack.
@@ -89,8 +89,8 @@ fn sparse_row(pack: u64, (bytes, used): (u64, u64)) -> Option<(SparseKey, u64)> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::Disk;
-    use crate::packs::buffers::IndexUpdates;
+    use crate::storage::disk::Disk;
+    use crate::storage::packs::buffers::IndexUpdates;
 
     #[test]
     fn only_sparse_packs_are_listed_also_after_a_downgrade() {

@@ -2,7 +2,7 @@
 
 use super::garbage::free;
 use super::*;
-use crate::s3::mock::MockS3;
+use crate::storage::s3::mock::MockS3;
 use proto::chunk::{BlockSet, Excerpt, SEALED_MAX_BYTES};
 
 const BLOCK: usize = 8192;

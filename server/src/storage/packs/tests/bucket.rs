@@ -2,7 +2,7 @@
 
 use super::garbage::{filled, free};
 use super::*;
-use crate::s3::mock::MockS3;
+use crate::storage::s3::mock::MockS3;
 use object_store::local::LocalFileSystem;
 use std::fs;
 

@@ -2,8 +2,8 @@
 
 use super::garbage::{filled, free};
 use super::*;
-use crate::disk::full::FaultyDisk;
-use crate::packs::buffers::JobKind;
+use crate::storage::disk::full::FaultyDisk;
+use crate::storage::packs::buffers::JobKind;
 use std::time::Duration;
 
 fn ingest_range(packs: &Packs, from: u64, to: u64, bytes: usize) -> Result<(), PackError> {

@@ -1,7 +1,7 @@
 //! Garbage collection across crashes, and the rewriting, scrubbing and repair of packs.
 
 use super::*;
-use crate::disk::full::LowDisk;
+use crate::storage::disk::full::LowDisk;
 use kfs_machine::limits::limits;
 use proto::LogTime;
 use tokio::time::Instant;
