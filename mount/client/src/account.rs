@@ -1,15 +1,18 @@
 //! Sends account requests through the user's home session, and gets the tickets and keys of shares.
 
+mod devices;
+mod membership;
+
+pub use membership::suspension;
+
 use super::auth::{ContentKeys, Identity, LoggedIn};
 use super::context::ClientContext;
 use super::leases::LEASE_MS;
 use super::session::Session;
-use super::types::{AccountError, CallError, ClientConfig, ConnectError, ExtensionError};
+use super::types::{AccountError, CallError, ClientConfig, ConnectError};
 use proto::NamespaceId;
 use proto::keys::{NamespaceKey, ShareSecret};
-use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, Extension, Response, Role, ShareInfo, ShareLogin,
-};
+use proto::message::{AccountRefusal, AccountRequest, AccountResponse, Extension, Role, ShareInfo, ShareLogin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,38 +25,42 @@ pub struct Account {
 }
 
 impl Account {
-    pub fn new(context: Arc<ClientContext>, session: Arc<Session>) -> Account {
+    pub(crate) fn new(context: Arc<ClientContext>, session: Arc<Session>) -> Account {
         Account { context, session }
     }
 
     /// Sends a request until its response is not `Pending`.
-    pub async fn request(&self, request: AccountRequest) -> Result<AccountResponse, AccountError> {
+    pub(crate) async fn request(&self, request: AccountRequest) -> Result<AccountResponse, AccountError> {
         let retry = Retry::new(self.context.config.timeout);
         loop {
             let call = Extension::Account(Box::new(request.clone()));
-            match self.session.request(call, &self.context.wait_limit()).await? {
-                Response::Account(Ok(AccountResponse::Pending)) => retry.wait().await?,
-                Response::Account(result) => return self.verified(&request, result?),
-                _ => return Err(AccountError::UNEXPECTED),
+            let reply = self.session.wait_for(self.session.submit(call.into()), &self.context.wait_limit()).await?;
+            match reply.typed::<Result<AccountResponse, AccountRefusal>>()?.outcome? {
+                AccountResponse::Pending => retry.wait().await?,
+                response => return self.verified(&request, response),
             }
         }
     }
 
-    pub async fn share(&self, share: NamespaceId) -> Result<ShareInfo, AccountError> {
+    pub(crate) async fn share(&self, share: NamespaceId) -> Result<ShareInfo, AccountError> {
         self.share_request(AccountRequest::Share { share }).await
     }
 
-    pub async fn share_request(&self, request: AccountRequest) -> Result<ShareInfo, AccountError> {
+    pub(crate) async fn share_request(&self, request: AccountRequest) -> Result<ShareInfo, AccountError> {
         match self.request(request).await? {
             AccountResponse::Share(share) => Ok(*share),
             _ => Err(AccountError::UNEXPECTED),
         }
     }
 
-    pub async fn share_login(&self, share: NamespaceId) -> Result<LoggedIn, AccountError> {
-        let AccountResponse::Ticket { share, login } = self.request(AccountRequest::Ticket { share }).await? else {
-            return Err(AccountError::UNEXPECTED);
-        };
+    pub(crate) async fn share_login(&self, share: NamespaceId) -> Result<LoggedIn, AccountError> {
+        let response = self.request(AccountRequest::Ticket { share }).await;
+        if matches!(response, Err(AccountError::Refused(AccountRefusal::NoSuchShare)))
+            && let Some(reason) = suspension(&self.share(share).await?)
+        {
+            return Err(AccountError::Suspended(reason));
+        }
+        let AccountResponse::Ticket { share, login } = response? else { return Err(AccountError::UNEXPECTED) };
         let (login, role) = ShareLogin::decode(&login).zip(share.role).ok_or(AccountError::UNEXPECTED)?;
         if login.done.namespace != share.namespace {
             return Err(AccountError::UNEXPECTED);
@@ -70,20 +77,23 @@ impl Account {
     }
 
     /// Maps a failure to open a share's session to the closest failure of a login.
-    pub fn login_error(&self, error: AccountError) -> ConnectError {
+    pub(crate) fn login_error(&self, error: AccountError) -> ConnectError {
         let ClientConfig { user, brokers, prefix, timeout, .. } = self.context.config.clone();
         match error {
             AccountError::Connect(error) => error,
             AccountError::Keys(reason) => ConnectError::Keys { user, reason },
+            AccountError::Suspended(_) => ConnectError::WrongLogin { user },
             _ if error.is_revoked() || error.refusal().is_some() => ConnectError::WrongLogin { user },
             _ => ConnectError::NoServer { brokers, prefix, waited: timeout },
         }
     }
 
+    /// Fires when [`Account::shares`] may have changed. An announcement is lost if Kafka loses its record.
     pub fn share_changes(&self) -> watch::Receiver<()> {
         self.context.share_changes()
     }
 
+    /// A share's keys without a session. A former member gets those from before the revocation.
     pub fn share_keys(&self, share: &ShareInfo) -> Result<ContentKeys, AccountError> {
         let secret = (share.role == Some(Role::Owner)).then(|| self.share_secret(share)).transpose()?;
         let newest = match &secret {
@@ -98,7 +108,7 @@ impl Account {
         Ok(self.context.identity.keys.of_share(share, newest, secret))
     }
 
-    pub fn share_secret(&self, share: &ShareInfo) -> Result<ShareSecret, AccountError> {
+    pub(crate) fn share_secret(&self, share: &ShareInfo) -> Result<ShareSecret, AccountError> {
         let secret = self.offered_secret(share)?;
         self.check_key(share, &secret.fingerprint())?;
         Ok(secret)
@@ -218,10 +228,10 @@ impl Retry {
         Retry { started: Instant::now(), limit: timeout.saturating_add(Duration::from_millis(2 * LEASE_MS)) }
     }
 
-    pub async fn wait(&self) -> Result<(), ExtensionError> {
+    pub async fn wait(&self) -> Result<(), CallError> {
         let waited = self.started.elapsed();
         if waited >= self.limit {
-            return Err(CallError::TimedOut { waited }.into());
+            return Err(CallError::TimedOut { waited });
         }
         sleep((waited / 4).clamp(Duration::from_millis(20), Duration::from_millis(250))).await;
         Ok(())

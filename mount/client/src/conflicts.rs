@@ -4,7 +4,7 @@ use super::keyring::Keyring;
 use crate::Client;
 use crate::journal::{Saved, damage_notice, set_aside};
 use crate::types::describe;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::ShareInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -9,13 +9,13 @@ pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
 
 use crate::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;
+use kfs_base::text;
+use kfs_config::{Config, ConfigError, Options};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::clock::Clock;
-use proto::config::{Config, ConfigError, Options};
 use proto::keys::KeyFileError;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
-use proto::text;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ pub struct Access {
     #[arg(long)]
     pub prefix: Option<String>,
     /// Timeout for Kafka and the server [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = proto::config::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = kfs_config::parse_duration)]
     pub timeout: Option<Duration>,
 }
 
@@ -179,5 +179,5 @@ fn password_line(file: &Path, user: &UserName) -> anyhow::Result<Zeroizing<Strin
     anyhow::ensure!(!line.is_empty(), "the password for {user} is empty");
     anyhow::ensure!(password.len() <= MAX_PASSWORD_BYTES, LoginError::PasswordTooLong);
     let text = std::str::from_utf8(&line).or_else(|_| std::str::from_utf8(&password)).ok();
-    Ok(Zeroizing::new(text.context("it is neither UTF-8 nor UTF-16; save it as UTF-8")?.to_owned()))
+    Ok(Zeroizing::new(text.context("it is not valid UTF-8; save the file as UTF-8")?.to_owned()))
 }

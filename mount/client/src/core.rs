@@ -10,7 +10,7 @@
 //!
 //! [`Core`] coordinates components that keep their state private and never call it. Its methods are grouped by path:
 //! [`send`] for requests, [`receive`] for replies and notifications, [`replace`] for a change of session, and
-//! [`durability`] for acknowledged changes. This file has the timer and the status queries.
+//! [`durability`] for acknowledged changes. This file has the timer, and [`Status`] the queries.
 
 mod alarm;
 pub(super) mod attempts;
@@ -23,7 +23,6 @@ pub(super) mod incomplete;
 mod lifecycle;
 mod liveness;
 mod locks;
-mod no_recall;
 mod notifications;
 mod pace;
 mod queue;
@@ -34,6 +33,7 @@ mod retained;
 mod round_trips;
 mod send;
 mod server_queue;
+mod status;
 mod window;
 mod withdraw;
 
@@ -46,7 +46,7 @@ pub use round_trips::RoundTrips;
 pub(super) use window::Stored;
 
 use super::leases::{Invalidation, Leases};
-use super::types::{CallError, Reply, SessionPosition};
+use super::types::{CallError, Reply};
 use alarm::Alarm;
 use bytes::Bytes;
 use close_reports::CloseReports;
@@ -55,16 +55,16 @@ use incomplete::IncompleteFiles;
 use lifecycle::{Lifecycle, Phase};
 use liveness::Liveness;
 use locks::HeldLocks;
-use no_recall::NoRecall;
 use notifications::Notifications;
 use proto::chunk::ChunkName;
-use proto::message::{Ended, Envelope, Mark, Op, Open, PerResource, Request, Resource};
+use proto::message::{Ended, Envelope, Mark, Open, PerResource, Request, Resource};
 use proto::seal::SealError;
-use proto::{Epoch, Ino, RequestNo, SessionId};
+use proto::{Epoch, RequestNo, SessionId};
 use queue::Queue;
 use renewals::Renewals;
 use retained::Retained;
 use server_queue::ServerQueue;
+use status::Status;
 use std::sync::Arc;
 use window::Window;
 
@@ -117,7 +117,7 @@ pub(crate) enum Action<W> {
     /// The server recalls the unused part of the quota reservation.
     ReturnReservation(Resource),
     Invalidate(Invalidation),
-    /// [`Core::wants_session`] has become true.
+    /// [`Status::wants_session`] has become true.
     WantSession,
     /// [`Core::stale_chunks`] is not empty.
     UploadStaleChunks,
@@ -142,13 +142,14 @@ pub(crate) struct Core<W> {
     locks: HeldLocks,
     grants: Grants,
     notifications: Notifications,
-    no_recall: NoRecall,
     close_reports: CloseReports,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// `None` until the session's first reply.
     pub round_trips: Option<RoundTrips>,
-    /// See [`super::Client::pin`].
+    /// See [`super::Requests::skip_recalls`].
+    pub skips_recalls: bool,
+    /// See [`super::Requests::pin`].
     pub pinned: Option<Mark>,
     alarm: Alarm,
 }
@@ -168,28 +169,23 @@ impl<W: Waiter> Core<W> {
             locks: HeldLocks::default(),
             grants: Grants::new(leases, delegable),
             notifications: Notifications::new(is_adopting),
-            no_recall: NoRecall::default(),
             close_reports: CloseReports::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             round_trips: None,
+            skips_recalls: false,
             pinned: None,
             alarm: Alarm::new(u64::MAX),
         }
     }
 
+    pub(crate) fn status(&self) -> Status<'_, W> {
+        Status { core: self }
+    }
+
     /// The session that is live or opening.
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.lifecycle.session()
-    }
-
-    pub(crate) fn position(&self) -> SessionPosition {
-        SessionPosition { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
-    }
-
-    /// When the first queued request was submitted, if its caller was told of success; otherwise `u64::MAX`.
-    pub(crate) fn unsent_since_ms(&self) -> u64 {
-        self.queue.front().filter(|entry| entry.is_completed).map_or(u64::MAX, |entry| entry.submitted_ms)
     }
 
     /// Handles the deadlines that have passed.
@@ -213,26 +209,8 @@ impl<W: Waiter> Core<W> {
         self.alarm = Alarm::new(self.next_deadline_ms());
     }
 
-    /// No deadline is before this moment: [`Core::poll`] may wait until then.
-    pub(crate) fn wake_ms(&self) -> u64 {
-        self.alarm.due_ms()
-    }
-
-    /// Whether a login is needed, because there is no session or it gets no replies.
-    pub(crate) fn wants_session(&self) -> bool {
-        self.liveness.wants_login(self.lifecycle.phase())
-    }
-
     pub(crate) fn is_live(&self) -> bool {
         self.lifecycle.phase() == Phase::Live
-    }
-
-    pub(crate) fn open_inodes(&self) -> usize {
-        self.renewals.open_inodes()
-    }
-
-    pub(crate) fn is_used_since(&self, time_ms: u64) -> bool {
-        self.is_live() && self.grants.table().last_used_ms() >= time_ms
     }
 
     /// Sets the number of open inodes. While there are any, leases are renewed.
@@ -243,56 +221,8 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// The start of the server's silence, if the client is offline.
-    pub(crate) fn offline_since_ms(&self) -> Option<u64> {
-        self.liveness.offline_since_ms()
-    }
-
-    /// Since when a request has been in flight without any message from the server.
-    pub(crate) fn silent_since_ms(&self) -> Option<u64> {
-        self.liveness.silent_since_ms()
-    }
-
-    pub(crate) fn last_received_ms(&self) -> u64 {
-        self.liveness.last_received_ms()
-    }
-
-    /// The callers' requests that have no result yet, in order. Omits extent merges and abandoned metadata reads.
-    pub(crate) fn pending(&self) -> impl Iterator<Item = &Entry<W>> {
-        let flight = self.window.entries().flat_map(Entry::all);
-        // A waiting lock request is no unsent work. A change that is queued on the server is, because it would end with
-        // the session.
-        let server_queue = self.server_queue.changes();
-        flight.chain(server_queue).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
-    }
-
-    /// The sequence number of the last request submitted.
-    pub(crate) fn last_order(&self) -> u64 {
-        self.queue.last_order()
-    }
-
-    /// The session id that a file's valid locks carry. Locks with any other id are lost.
-    pub(crate) fn lock_session(&self, ino: Ino) -> Option<SessionId> {
-        self.locks.session_of(ino, self.session())
-    }
-
     pub(crate) fn is_reclaiming(&self) -> bool {
         self.locks.is_reclaiming()
-    }
-
-    /// How often this client has sent its queued changes because another client wanted to read them.
-    pub(crate) fn flushes(&self) -> u64 {
-        self.notifications.flushes()
-    }
-
-    /// Whether a request is queued on the server for another session's delegation.
-    pub(crate) fn awaits_recall(&self) -> bool {
-        self.server_queue.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
-    }
-
-    /// Sets the time from which metadata reads recall no delegations. Returns the previous setting.
-    pub(crate) fn skip_recalls_from(&mut self, from_ms: Option<u64>) -> Option<u64> {
-        self.no_recall.set(from_ms)
     }
 
     fn next_deadline_ms(&self) -> u64 {

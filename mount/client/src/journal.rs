@@ -28,11 +28,11 @@ use super::core::incomplete::written_file;
 use super::types::{CallError, ConnectError, JournalConfig, JournalStatus, describe};
 use bytes::Bytes;
 use file::{Content, JournalFile, Pending, Request};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::message::{Ended, Op, Open};
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::seal::{Key, hash_of};
 use proto::{Ino, Position, RequestNo, SessionId, Time};
@@ -240,7 +240,7 @@ impl ReplayLock {
 /// The name prefix of a user's journals for one cluster.
 fn tag_of(key: &Key, prefix: &str) -> String {
     let tag = key.derive("kfs 2026-11 journal name v1", &hash_of(prefix.as_bytes()));
-    tag.as_bytes()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&tag.as_bytes()[..8])
 }
 
 impl Journal {

@@ -1,7 +1,9 @@
 //! How a mount identifies itself to Kafka, and how it reports Kafka's refusals, faults and throttling.
 
 use crate::ConnectError;
-use proto::log::kafka::{KafkaSettings, faults, incidents};
+use kfs_kafka::KafkaSettings;
+use kfs_kafka::sockets::incidents;
+use kfs_kafka::view::faults;
 use proto::log::{LogError, Topic};
 use serde_json::{Value, json};
 use std::os::unix::ffi::OsStrExt;

@@ -44,7 +44,10 @@ impl<'a> Keyring<'a> {
 
     fn origins(&self) -> impl Iterator<Item = Origin<'_>> {
         let shares = self.shares.iter().filter_map(move |(share, keys)| {
-            Some(Origin { share: Some(share), keys: keys.get_or_init(|| self.home.share_keys(share).ok()).as_ref()? })
+            Some(Origin {
+                share: Some(share),
+                keys: keys.get_or_init(|| self.home.account().share_keys(share).ok()).as_ref()?,
+            })
         });
         std::iter::once(Origin { share: None, keys: self.home.keys() }).chain(shares)
     }

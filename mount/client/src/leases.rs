@@ -29,18 +29,18 @@ pub enum Invalidation {
     },
 }
 
-/// See [`super::Client::set_forgetter`].
+/// See [`LeaseState::set_kernel_invalidator`].
 pub type KernelInvalidator = Box<dyn Fn(StaleEntries, Box<dyn FnOnce() + Send>) + Send + Sync>;
 
 pub struct LeaseState {
-    pub table: Arc<Leases>,
-    pub kernel: KernelEntries,
+    pub(crate) table: Arc<Leases>,
+    pub(crate) kernel: KernelEntries,
     invalidator: OnceLock<KernelInvalidator>,
     invalidations: broadcast::Sender<Invalidation>,
 }
 
 impl LeaseState {
-    pub fn new() -> LeaseState {
+    pub(crate) fn new() -> LeaseState {
         let invalidations = broadcast::Sender::new(INVALIDATIONS);
         LeaseState {
             table: Arc::default(),
@@ -50,21 +50,24 @@ impl LeaseState {
         }
     }
 
+    /// Sets the callback that invalidates kernel entries. It must only queue the work, and call its second argument
+    /// when the work is done. Only the first callback set is used.
     pub fn set_kernel_invalidator(&self, invalidator: KernelInvalidator) {
         let _ = self.invalidator.set(invalidator);
     }
 
+    /// Subscribes to invalidations. A receiver that lags by more than 1024 must drop its whole cache.
     pub fn invalidations(&self) -> broadcast::Receiver<Invalidation> {
         self.invalidations.subscribe()
     }
 
-    pub fn publish(&self, invalidation: Invalidation) {
+    pub(crate) fn publish(&self, invalidation: Invalidation) {
         // There may be no subscriber.
         let _ = self.invalidations.send(invalidation);
     }
 
     /// Takes the entries that the kernel must drop, if any, with the callback that drops them.
-    pub fn recall(&self, invalidation: &Invalidation) -> Option<(StaleEntries, &KernelInvalidator)> {
+    pub(crate) fn recall(&self, invalidation: &Invalidation) -> Option<(StaleEntries, &KernelInvalidator)> {
         let stale = match invalidation {
             Invalidation::Promises(leases) => self.kernel.recall(leases),
             Invalidation::All => self.kernel.recall_all(),

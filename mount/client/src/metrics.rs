@@ -1,8 +1,8 @@
 //! The Prometheus metrics that mounts and sync share.
 
 use crate::CallError;
+use kfs_base::metrics::{Counter, Latency, Scrape, Timer};
 use proto::message::Op;
-use proto::metrics::{Counter, Latency, Scrape, Timer};
 
 static REQUESTS: Latency = Latency::new("kfs_client_request_seconds", "kind", "Duration of requests to the server.");
 static REPLIES: Counter = Counter::new("kfs_client_replies_total", "result", "Results of requests to the server.");
@@ -25,7 +25,7 @@ pub(crate) fn count_reply(error: Option<&CallError>) {
 }
 
 pub fn collect_client(scrape: &Scrape, is_online: bool, unsent_bytes: u64) {
-    scrape.kafka_faults();
+    kfs_kafka::metrics::collect(scrape);
     scrape.flag("kfs_client_online", "Whether the server replies.", is_online);
     scrape.gauge("kfs_client_unsent_bytes", "Content that the server has not acknowledged.", unsent_bytes as f64);
 }

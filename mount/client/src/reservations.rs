@@ -3,6 +3,7 @@
 mod inodes;
 mod ledger;
 mod quota;
+mod spares;
 
-pub use inodes::InodePool;
-pub use quota::Quota;
+pub use quota::{Quota, Reservation};
+pub use spares::Spares;

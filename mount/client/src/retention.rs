@@ -5,14 +5,14 @@
 
 use super::core::incomplete::NO_SESSION;
 use super::core::{Action, Entry, Journaled, is_buffered_write};
-use super::journal::Journal;
-use super::transfer::Uploader;
+use super::journal::{Journal, OpenFiles};
 use super::types::{CallError, Reply};
+use crate::chunks::Uploader;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::SessionId;
 use proto::chunk::ChunkName;
 use proto::message::{Op, Outcome, Upload};
-use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -56,6 +56,14 @@ impl Retention {
 
     pub fn journal(&self) -> Option<&Journal> {
         self.journal.as_deref()
+    }
+
+    pub fn open_files(&self) -> Option<&OpenFiles> {
+        self.journal().map(|journal| &journal.open_files)
+    }
+
+    pub fn is_journal_nearly_full(&self) -> bool {
+        self.journal().is_some_and(Journal::is_nearly_full)
     }
 
     /// Journals which changes were refused or became durable, before any request can let the server forget them.

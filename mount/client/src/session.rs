@@ -6,45 +6,45 @@
 mod appends;
 mod batch;
 mod delivery;
+pub(crate) mod failed_calls;
+mod handles;
 mod inodes;
 mod messages;
 mod open_inode;
-mod origin;
+mod request;
+mod requests;
+mod submit;
 mod timer;
 mod waiter;
 mod writers;
 
+pub use handles::Handles;
 pub use messages::Incoming;
-pub use origin::note_withdrawn;
+pub use request::Request;
+pub use requests::Requests;
+pub use submit::note_withdrawn;
 pub use waiter::{FirstResponse, Submitted};
 
 use super::auth::Link;
 use super::context::ClientContext;
-use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
 use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Stored};
-use super::journal::{AdoptedEntry, Journal, Terms};
+use super::journal::{AdoptedEntry, Journal};
 use super::leases::{Invalidation, LeaseState};
-use super::retention::{PROVISIONAL, Retention};
-use super::types::{
-    CallError, ExtensionError, Reply, RequestOptions, SessionPosition, UsedDelegations, WaitLimit, describe,
-};
+use super::retention::Retention;
+use super::types::{CallError, Reply, describe};
 use appends::Appends;
-use bytes::Bytes;
 use delivery::Delivery;
 use inodes::OpenInodes;
+use kfs_base::mutex::lock;
 use messages::SessionSeal;
 pub use open_inode::OpenInode;
-use origin::Origin;
 use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
-use proto::message::{
-    Attr, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, PerResource, Resource, Response, SessionOp, View,
-};
-use proto::mutex::lock;
+use proto::message::{Attr, Ended, Extension, FileKind, Outcome, PerResource, Resource, SessionOp};
 use proto::seal::SealError;
-use proto::{Ino, RequestNo, SessionId};
+use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,10 +56,6 @@ use tokio::sync::{Notify, oneshot};
 use waiter::Caller;
 pub use writers::WriteAccess;
 use writers::Writers;
-
-/// Changes stop completing locally while one has been unsent for this long. A recall waits for all of them, and after
-/// 10 s the server revokes the delegation and the locks.
-const MAX_UNSENT_MS: u64 = 6_000;
 
 /// The sessions that the first one replaced, and the resources that have a quota.
 pub type FirstOpen = (Vec<Ended>, PerResource<bool>);
@@ -75,10 +71,9 @@ pub struct Session {
     quota: OnceLock<Weak<dyn QuotaListener>>,
     /// Held while polling the appends, which keep only one waker.
     polling: tokio::sync::Mutex<()>,
-    /// See [`Core::unsent_since_ms`].
+    /// See `Status::unsent_since_ms`.
     unsent_since_ms: AtomicU64,
     timer: Timer,
-    batch: Mutex<batch::Batch>,
     /// Signals that the core needs a new session.
     login_wanted: Notify,
     /// Signals that stale chunks must be uploaded again.
@@ -133,7 +128,6 @@ impl Session {
             polling: tokio::sync::Mutex::default(),
             unsent_since_ms: AtomicU64::new(u64::MAX),
             timer: Timer::new(),
-            batch: Mutex::default(),
             login_wanted: Notify::new(),
             upload_wanted: Notify::new(),
         });
@@ -147,7 +141,12 @@ impl Session {
 
     /// Whether the session is live, and a cache has relied on a lease at this time or later.
     pub fn is_used_since(&self, time_ms: u64) -> bool {
-        self.inspect(|core| core.is_used_since(time_ms))
+        self.inspect(|core| core.status().is_used_since(time_ms))
+    }
+
+    /// Whether the server has been silent for too long while a reply was expected.
+    pub fn is_offline(&self) -> bool {
+        self.inspect(|core| core.status().offline_since_ms()).is_some()
     }
 
     /// Replaces the current session. `start_readers` runs under the lock, just before the first record is sent.
@@ -172,7 +171,7 @@ impl Session {
         self.run_step(|state, now_ms, actions| state.core.close(now_ms, actions));
     }
 
-    /// Resolves when [`Core::wants_session`] may have become true.
+    /// Resolves when `Status::wants_session` may have become true.
     pub async fn login_wanted(&self) {
         self.login_wanted.notified().await;
     }
@@ -186,7 +185,7 @@ impl Session {
                     messages.next_if(|message| matches!(message, Incoming::Reply { .. }))
                 {
                     // Another session may have begun while the record was being decrypted.
-                    if state.core.awaited_hash(session, number) == Some(hash) {
+                    if state.core.status().awaited_hash(session, number) == Some(hash) {
                         state.core.on_reply(now_ms, number, reply, payload, actions);
                     }
                 }
@@ -255,88 +254,9 @@ impl Session {
         self.run_step(|state, now_ms, actions| state.core.hurry(now_ms, actions));
     }
 
-    /// Whether changes may complete locally. That needs a journal and a short backlog.
-    pub fn may_complete_locally(&self) -> bool {
-        self.retention.journal().is_some()
-            && monotonic_ms() < self.unsent_since_ms.load(Ordering::Relaxed).saturating_add(MAX_UNSENT_MS)
-    }
-
-    pub fn submit(&self, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
-        self.submit_from(Origin::Plain, op, payload, options)
-    }
-
-    fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, options: RequestOptions) -> Submitted {
-        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
-        let (caller, mut submitted) = Submitted::new(&op);
-        (submitted.is_local, submitted.order) = self.check_and_submit(Some(caller), op, payload, options, origin);
-        submitted
-    }
-
-    /// Submits a request that is made now and valid in any session.
-    pub fn submit_now(&self, op: Op, payload: Bytes) -> Submitted {
-        self.submit(op, payload, self.context.request_options())
-    }
-
-    /// Submits an internal request, which the counters omit.
-    pub fn submit_uncounted(&self, op: SessionOp) -> Submitted {
-        let op = Op::Session(op);
-        let (caller, submitted) = Submitted::new(&op);
-        self.check_and_submit(Some(caller), op, Bytes::new(), self.context.request_options(), Origin::Plain);
-        submitted
-    }
-
-    /// Submits a request whose reply is not needed.
-    pub fn notify(&self, op: SessionOp) {
-        self.check_and_submit(None, Op::Session(op), Bytes::new(), self.context.request_options(), Origin::Plain);
-    }
-
-    /// Like [`Session::submit`], followed by a metadata read in the same record.
-    pub fn submit_with_view(&self, op: Op, payload: Bytes, options: RequestOptions, view: View) -> [Submitted; 2] {
-        self.context.counters.requests.fetch_add(2, Ordering::Relaxed);
-        let (caller, mut submitted) = Submitted::new(&op);
-        self.run_step(|state, now_ms, actions| {
-            let options = self.checked_options(state, &op, options);
-            (submitted.is_local, submitted.order) =
-                self.journal_and_submit(state, now_ms, (Some(caller), op, payload), options, Origin::Plain, actions);
-            [submitted, self.submit_view(state, now_ms, view, actions)]
-        })
-    }
-
-    /// Submits a request in an envelope, bypassing the journal.
-    pub fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
-        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
-        self.submit_extended_uncounted(op, extension)
-    }
-
-    /// [`Session::submit_extended`] for an internal request, which the counters omit.
-    fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
-        let (caller, mut submitted) = Submitted::new(&op);
-        let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
-        if let Some(times) = self.context.request_times.get() {
-            times.add(time);
-        }
-        submitted.order = self.run_step(|state, now_ms, actions| {
-            // On replay, the server needs this to refuse a rename after a failed write.
-            let seen = state.core.position().seen;
-            state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::internal(op, now_ms) }, actions)
-        });
-        submitted
-    }
-
-    /// Tells the change feed which files are finished, behind all earlier requests.
-    pub fn report(&self, report: FeedRequest) -> Submitted {
-        self.submit_extended_uncounted(Extension::CARRIER, Extension::Feed(report))
-    }
-
-    /// Sends an extended request and decodes its response.
-    pub async fn request(&self, call: Extension, wait_limit: &WaitLimit) -> Result<Response, ExtensionError> {
-        let reply = self.wait_for(self.submit_extended(Extension::CARRIER, call), wait_limit).await?;
-        Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
-    }
-
-    /// See [`crate::Client::gone_up`].
+    /// See [`Requests::gone_up`].
     pub fn progress(&self) -> impl Fn() -> u64 + use<'_> {
-        let (counters, before) = (&self.context.counters, self.state().core.last_order().saturating_sub(1));
+        let (counters, before) = (&self.context.counters, self.state().core.status().last_order().saturating_sub(1));
         move || {
             let orders = [&counters.appended, &counters.applied].map(|order| order.load(Ordering::Relaxed).min(before));
             let ingested = self.inspect(|core| core.retained.ingest_progress());
@@ -344,85 +264,11 @@ impl Session {
         }
     }
 
-    pub fn skip_recalls(&self) {
-        self.state().core.skip_recalls_from(Some(0));
-    }
-
-    /// Submits a metadata read that recalls delegations. Returns `None` if all reads do so anyway.
-    pub fn submit_recalling(&self, view: View) -> Option<Submitted> {
-        self.run_step(|state, now_ms, actions| {
-            let from_ms = state.core.skip_recalls_from(None)?;
-            let submitted = self.submit_view(state, now_ms, view, actions);
-            state.core.skip_recalls_from(Some(from_ms));
-            Some(submitted)
-        })
-    }
-
-    pub fn pin(&self, mark: Mark) {
-        self.state().core.pinned = Some(mark);
-    }
-
-    /// Submits the request only if it can complete locally.
-    pub fn submit_local(&self, op: Op, options: RequestOptions, is_reserved: bool) -> Option<Submitted> {
-        // Other operations have a field for this.
-        let is_reserved_clone = is_reserved && matches!(op, Op::Upload(proto::message::Upload::Clone { .. }));
-        let (caller, mut submitted) = Submitted::new(&op);
-        (submitted.is_local, submitted.order) = self.run_step(|state, now_ms, actions| {
-            options.local.as_ref().filter(|used| self.is_covered(state, used, &op))?;
-            let mut origin = Origin::Plain;
-            // Without a journal entry its caller must wait, and must be able to withdraw it.
-            if op.outlives_session() {
-                let (journal, seen) = (self.retention.journal()?, options.known.unwrap_or(state.core.position()).seen);
-                let RequestOptions { time, only_in, .. } = options;
-                let follows = state.core.incomplete.last_released(&op);
-                let terms = Terms { time, only_in, seen, follows, is_reserved_clone };
-                let journaled = journal.request(&op, &Bytes::new(), terms);
-                let Some(journaled) = journaled else {
-                    journal.unjournaled_done(&op);
-                    return None;
-                };
-                origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default(), is_reserved_clone };
-            }
-            Some(self.journal_and_submit(state, now_ms, (Some(caller), op, Bytes::new()), options, origin, actions))
-        })?;
-        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
-        Some(submitted)
-    }
-
-    /// Submits prefetches in as few records as possible.
-    pub fn look_ahead(&self, views: Vec<View>) -> Vec<Submitted> {
-        self.context.counters.requests.fetch_add(views.len() as u64, Ordering::Relaxed);
-        self.run_step(|state, now_ms, actions| {
-            views.into_iter().map(|view| self.submit_view(state, now_ms, view, actions)).collect()
-        })
-    }
-
-    /// Submits a change from an earlier mount's journal. `done_in`: see [`proto::message::Request`].
-    pub fn submit_journaled(&self, entry: AdoptedEntry, done_in: Option<SessionId>) -> Submitted {
-        let attempts = entry.attempts();
-        let AdoptedEntry { op, payload, time, journaled, seen, is_reserved_clone, .. } = entry;
-        let (caller, mut submitted) = Submitted::new(&op);
-        let known = Some(SessionPosition { session: None, seen });
-        let options = RequestOptions { time, only_in: None, local: None, known };
-        let origin = Origin::Journal { journaled, done_in, attempts, is_reserved_clone };
-        (_, submitted.order) = self.check_and_submit(Some(caller), op, payload, options, origin);
-        submitted
-    }
-
-    /// Cancels a request that is queued on the server.
-    pub fn cancel(&self, session: SessionId, number: RequestNo) {
-        self.run_step(|state, now_ms, actions| {
-            if state.core.session() == Some(session) {
-                state.core.cancel(now_ms, number, actions);
-            }
-        });
-    }
-
     /// Waits until the log has all locally completed changes. After `false`, the caller must wait for their replies.
     pub async fn stored(&self) -> bool {
-        let upto = self.state().core.last_order();
+        let upto = self.state().core.status().last_order();
         self.send_held();
-        let before = self.state().core.stored(monotonic_ms(), upto);
+        let before = self.state().core.status().stored(monotonic_ms(), upto);
         if before == Stored::Awaited {
             self.context.counters.waits.fetch_add(1, Ordering::Relaxed);
         }
@@ -431,7 +277,7 @@ impl Session {
             let state = &mut *self.state();
             let now_ms = monotonic_ms();
             state.appends.poll(&self.context, &mut state.core, now_ms, context);
-            match state.core.stored(now_ms, upto) {
+            match state.core.status().stored(now_ms, upto) {
                 Stored::Safe => Poll::Ready(true),
                 Stored::Unknown => Poll::Ready(false),
                 Stored::Awaited => {
@@ -493,123 +339,15 @@ impl Session {
                     }
                 }
                 // Each change sets a deadline for its batch. A timer that is armed earlier need not be woken for that.
-                let is_busy = std::mem::replace(&mut last_order, state.core.last_order()) != state.core.last_order();
+                let is_busy = std::mem::replace(&mut last_order, state.core.status().last_order())
+                    != state.core.status().last_order();
                 let wake_ms = state.wake_ms().min(if is_busy { now_ms + BATCH_IDLE_MS } else { u64::MAX });
                 self.timer.arm(wake_ms);
-                (wake_ms, state.core.last_received_ms())
+                (wake_ms, state.core.status().last_received_ms())
             });
             self.context.faults.note_contact(last_received_ms);
             self.timer.sleep_until(wake_ms).await;
         }
-    }
-
-    fn submit_view(&self, state: &mut State, now_ms: u64, view: View, actions: &mut Vec<Action<Caller>>) -> Submitted {
-        let op = Op::View(view);
-        let (caller, mut submitted) = Submitted::new(&op);
-        (_, submitted.order) = self.journal_and_submit(
-            state,
-            now_ms,
-            (Some(caller), op, Bytes::new()),
-            self.context.request_options(),
-            Origin::Plain,
-            actions,
-        );
-        submitted
-    }
-
-    fn check_and_submit(
-        &self,
-        waiter: Option<Caller>,
-        op: Op,
-        payload: Bytes,
-        options: RequestOptions,
-        origin: Origin,
-    ) -> (bool, u64) {
-        self.run_step(|state, now_ms, actions| {
-            let options = self.checked_options(state, &op, options);
-            self.journal_and_submit(state, now_ms, (waiter, op, payload), options, origin, actions)
-        })
-    }
-
-    /// Adjusts a request's options to the session's current state.
-    fn checked_options(&self, state: &mut State, op: &Op, mut options: RequestOptions) -> RequestOptions {
-        // The server checks a change from an earlier session for conflicts and may refuse it, so it cannot complete
-        // locally.
-        let is_earlier = options.known.is_some_and(|known| known.session != state.core.position().session);
-        if state.core.incomplete.rejects(op) {
-            (options.only_in, options.local) = (Some(NO_SESSION), None);
-        }
-        options.local.take_if(|used| is_earlier || !self.is_covered(state, used, op));
-        options
-    }
-
-    /// Whether the delegation still covers the request. This needs the lock, or a recall could be confirmed first.
-    fn is_covered(&self, state: &mut State, used: &UsedDelegations, op: &Op) -> bool {
-        let may_be_refused = op.adds_unreserved_metadata() && state.core.retained.is_server_full();
-        used.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_queue_behind(op)
-    }
-
-    /// Journals and queues a request. Returns whether it completed locally, and its sequence number. `local` must have
-    /// passed [`Session::is_covered`].
-    fn journal_and_submit(
-        &self,
-        state: &mut State,
-        now_ms: u64,
-        (waiter, op, payload): (Option<Caller>, Op, Bytes),
-        RequestOptions { time, only_in, local, known }: RequestOptions,
-        origin: Origin,
-        actions: &mut Vec<Action<Caller>>,
-    ) -> (bool, u64) {
-        let (local, delegations) = (local.is_some(), local.map_or(Vec::new(), |used| used.under));
-        // This runs under the lock, so that the journal has the changes in the order of submission.
-        let outlives_session = op.outlives_session();
-        if let Some(times) = self.context.request_times.get().filter(|_| op.is_change()) {
-            times.add(time);
-        }
-        let now = state.core.position();
-        let known = known.unwrap_or(now);
-        let (is_provisional, is_accepted) = (matches!(origin, Origin::Provisional), matches!(origin, Origin::Accepted));
-        let is_reserved_clone = matches!(origin, Origin::Journal { is_reserved_clone: true, .. });
-        let (journaled, done_in, attempts) = match origin {
-            Origin::Journal { journaled, done_in, attempts, .. } => (Some(journaled), done_in, attempts),
-            _ => {
-                let journal = self.retention.journal().filter(|_| outlives_session);
-                let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
-                let follows = state.core.incomplete.last_released(&op);
-                let terms = Terms { time, only_in: bound_to, seen: known.seen, follows, is_reserved_clone: false };
-                let journaled = journal.and_then(|journal| journal.request(&op, &payload, terms));
-                (journaled, None, Attempts::default())
-            }
-        };
-        #[cfg(feature = "simulation")]
-        {
-            let is_bound = only_in.is_some();
-            proto::simulation::seen(&proto::simulation::Observation::Entered {
-                time,
-                op: &op,
-                is_bound,
-                is_local: local,
-            });
-        }
-        let entry = Entry {
-            waiter,
-            extension: is_reserved_clone.then(|| Box::new(Extension::Reserved)),
-            payload,
-            time,
-            journaled,
-            only_in,
-            is_completed: local || is_accepted,
-            is_provisional,
-            local,
-            delegations,
-            seen: known.seen,
-            is_carried_over: known.session != now.session,
-            done_in,
-            attempts,
-            ..Entry::internal(op, now_ms)
-        };
-        let order = state.core.submit(now_ms, entry, actions);
-        (local && (journaled.is_some() || !outlives_session), order)
     }
 
     fn replay_failed(&self, entry: &Entry<Caller>, error: &CallError) {
@@ -636,7 +374,7 @@ impl Session {
                 self.retention.note_sent(link.session, &actions);
                 state.appends.send(&self.context, &state.core, link, now_ms, &mut actions);
             }
-            self.unsent_since_ms.store(state.core.unsent_since_ms(), Ordering::Relaxed);
+            self.unsent_since_ms.store(state.core.status().unsent_since_ms(), Ordering::Relaxed);
             (out, state.wake_ms())
         };
         self.timer.wake_by(now_ms, wake_ms);
@@ -794,6 +532,6 @@ impl Session {
 impl State {
     /// The next deadline.
     fn wake_ms(&self) -> u64 {
-        self.core.wake_ms().min(self.inodes.due_ms()).min(self.appends.due_ms())
+        self.core.status().wake_ms().min(self.inodes.due_ms()).min(self.appends.due_ms())
     }
 }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::mountinfo::{MountEntry, MountIdentity, at, read, resolve};
-use crate::text::shown;
+use kfs_base::escape::shown;
 
 pub mod server;
 pub mod waiting;
@@ -43,12 +43,19 @@ const SOCKETS_MAX: usize = 1024;
 const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
 /// The protocol version. Raise it only for a change that older clients cannot parse.
 const VERSION: u32 = 1;
+/// This program's release. A mount or sync lends its login only to commands of the same one. Between releases, raise
+/// the last number with each change to the relay's messages.
+pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+2");
+const OTHER_RELEASE: &str = "it runs another release of kfs; use that release, or run `kfs-mount --replace` on its directory with the newer one";
 
 /// The daemon's first line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The version of the control protocol.
     pub version: u32,
+    /// The daemon's [`RELEASE`]. Releases up to 0.1.5 name none.
+    #[serde(default)]
+    pub release: String,
     /// The mountpoint for display; `mount` has the exact bytes.
     pub mountpoint: String,
     /// The source for display.
@@ -71,6 +78,7 @@ impl Hello {
     pub fn new(mount: &MountIdentity, source: &OsStr, umount_timeout: Duration) -> Self {
         Self {
             version: VERSION,
+            release: RELEASE.to_owned(),
             mountpoint: mount.mountpoint().to_string_lossy().into_owned(),
             source: source.to_string_lossy().into_owned(),
             pid: std::process::id(),
@@ -79,6 +87,10 @@ impl Hello {
             options: BTreeMap::new(),
             is_served: true,
         }
+    }
+
+    pub fn is_this_release(&self) -> bool {
+        self.release == RELEASE
     }
 
     /// Whether this daemon serves `entry`, which may be a bind mount.
@@ -127,9 +139,10 @@ enum Request {
         timeout: Duration,
     },
     User,
+    /// The command's [`RELEASE`] must be the daemon's.
     Relay {
         #[serde(default)]
-        wants_version: bool,
+        release: String,
     },
 }
 
@@ -142,8 +155,6 @@ enum Reply {
     Flushed(Result<(), String>),
     User(Option<MountUser>),
     Relaying,
-    /// With the newest machine version whose requests the mount can decode.
-    RelayingUpTo(u32),
     Error(String),
 }
 
@@ -472,12 +483,11 @@ impl Connection {
         let limit = timeout + ANSWER_TIMEOUT;
         match self.send(&Request::Flush { timeout }).and_then(|()| self.read_reply(Instant::now() + limit)) {
             Ok(Reply::Flushed(result)) => Ok(result),
-            Ok(Reply::Error(_)) => Ok(Err("the mount runs an older release of kfs; unmount it and mount again".into())),
             other => Err(self.failed(other, limit)),
         }
     }
 
-    /// Fails for a mount of an older release.
+    /// Asks which kfs user the mount is logged in as.
     pub fn user(mut self) -> Result<MountUser, ControlError> {
         match self.send(&Request::User).and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT)) {
             Ok(Reply::User(Some(user))) => Ok(user),
@@ -485,14 +495,14 @@ impl Connection {
         }
     }
 
-    /// Switches the connection to the protocol of [`server::Controlled::relay`]. Also returns the mount's machine version.
-    pub fn into_relay(mut self) -> Result<(UnixStream, u32), ControlError> {
-        match self
-            .send(&Request::Relay { wants_version: true })
-            .and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT))
-        {
-            Ok(Reply::Relaying) => Ok((self.stream.into_inner(), 2)),
-            Ok(Reply::RelayingUpTo(version)) => Ok((self.stream.into_inner(), version)),
+    /// Switches the connection to the protocol of [`server::Controlled::relay`]. Fails for a mount of another release.
+    pub fn into_relay(mut self) -> Result<UnixStream, ControlError> {
+        if !self.hello.is_this_release() {
+            return Err(self.failed(Ok(Reply::Error(OTHER_RELEASE.to_owned())), ANSWER_TIMEOUT));
+        }
+        let request = Request::Relay { release: RELEASE.to_owned() };
+        match self.send(&request).and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT)) {
+            Ok(Reply::Relaying) => Ok(self.stream.into_inner()),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }

@@ -10,11 +10,11 @@
 //!   the daemon as SIGTERM, and a second one as SIGKILL.
 //! * The caller has no timeout, because `timeout=` bounds the daemon's steps.
 
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
 use super::signals::is_ignored;
@@ -154,7 +154,7 @@ impl Readiness {
         match self.pipe.take() {
             // If the caller has gone there is nobody to tell.
             Some(mut pipe) => drop(pipe.write_all(format!("failed {} {message}\n", code.max(1)).as_bytes())),
-            None => proto::errln!("{message}"),
+            None => kfs_base::errln!("{message}"),
         }
     }
 }
@@ -253,18 +253,12 @@ fn forward_signals_to(daemon: libc::pid_t) {
 }
 
 fn describe_exit(child: libc::pid_t) -> String {
-    let mut status = 0;
-    loop {
-        // SAFETY: the child has not been reaped. Its end of the pipe has closed, so it has exited or is about to.
-        match unsafe { libc::waitpid(child, &mut status, 0) } {
-            -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
-            -1 => return "exited without an error message".to_owned(),
-            _ => break,
-        }
-    }
-    let status = ExitStatus::from_raw(status);
-    match status.signal() {
+    // The child's end of the pipe has closed, so it has exited or is about to.
+    let Ok(Some((_, status))) = retry_on_intr(|| waitpid(Pid::from_raw(child), WaitOptions::empty())) else {
+        return "exited without an error message".to_owned();
+    };
+    match status.terminating_signal() {
         Some(signal) => format!("was killed by signal {signal} before the mount was usable"),
-        None => format!("exited with code {} before the mount was usable", status.code().unwrap_or(1)),
+        None => format!("exited with code {} before the mount was usable", status.exit_status().unwrap_or(1)),
     }
 }

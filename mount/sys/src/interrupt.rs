@@ -10,7 +10,8 @@
 //!   Only the timeout bounds further operations.
 //! * A caller in another pid namespace has tid 0 and cannot be watched, so only the timeout bounds its wait.
 
-use proto::mutex::lock;
+use crate::process::{self, Stat, Status};
+use kfs_base::mutex::lock;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
@@ -23,7 +24,7 @@ use tokio::sync::oneshot;
 pub const PATIENCE: Duration = Duration::from_millis(50);
 /// Operations watched at once, at most.
 pub const WATCHED_MAX: usize = 65_536;
-/// The limit on threads checked in one round, which is about 3 ms of work.
+/// The limit on threads checked in one round, which is a few milliseconds of work.
 pub const LOOKS_PER_ROUND: usize = 128;
 
 const ROUND: Duration = Duration::from_millis(25);
@@ -298,7 +299,7 @@ const DUMPS_CORE: u64 = set(&[
 
 impl Caller {
     fn inspect(tid: u32) -> Self {
-        let status = match std::fs::read(format!("/proc/{tid}/status")) {
+        let status = match process::status(tid) {
             Ok(status) => status,
             Err(e) if e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::ESRCH) => {
                 // A /proc with hidepid= shows nothing of other users' processes.
@@ -306,26 +307,7 @@ impl Caller {
             }
             Err(_) => return Self::Unknown,
         };
-        let stat = std::fs::read(format!("/proc/{tid}/stat")).unwrap_or_default();
-        Self::parse(&status, &stat)
-    }
-
-    fn parse(status: &[u8], stat: &[u8]) -> Self {
-        let status = String::from_utf8_lossy(status);
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let bits = |name: &str| u64::from_str_radix(field(name)?.trim(), 16).ok();
-        let signals = || {
-            Some(Signals {
-                pending_thread: bits("SigPnd")?,
-                pending_process: bits("ShdPnd")?,
-                blocked: bits("SigBlk")?,
-                ignored: bits("SigIgn")?,
-                caught: bits("SigCgt")?,
-                killed: is_exiting(stat) && is_killed(stat),
-                exiting: is_exiting(stat) || field("State").is_some_and(|s| s.trim_start().starts_with(['Z', 'X'])),
-            })
-        };
-        signals().map_or(Self::Unknown, Self::Alive)
+        Self::Alive(Signals::of(&status, process::stat(tid).ok().as_ref()))
     }
 
     fn blocking_handled(self) -> Self {
@@ -378,6 +360,21 @@ pub(super) fn is_ending(pid: u32) -> bool {
 }
 
 impl Signals {
+    fn of(status: &Status, stat: Option<&Stat>) -> Signals {
+        const PF_EXITING: u32 = 0x4;
+        let exiting = stat.filter(|stat| stat.flags & PF_EXITING != 0);
+        Signals {
+            pending_thread: status.sigpnd,
+            pending_process: status.shdpnd,
+            blocked: status.sigblk,
+            ignored: status.sigign,
+            caught: status.sigcgt,
+            exiting: exiting.is_some() || status.state.starts_with(['Z', 'X']),
+            // The low bits name a signal. Without permission, the code reads as 0.
+            killed: exiting.and_then(|stat| stat.exit_code).is_some_and(|code| code & 0x7f != 0),
+        }
+    }
+
     /// Whether SIGKILL is pending.
     fn is_killed_now(&self) -> bool {
         (self.pending_thread | self.pending_process) & KILL != 0
@@ -392,24 +389,6 @@ fn thread_exists(tid: u32) -> bool {
 
 fn lowest(signals: u64) -> u8 {
     signals.trailing_zeros() as u8 + 1
-}
-
-/// PF_EXITING in the flags of `/proc/<tid>/stat`, the seventh field after the name.
-fn is_exiting(stat: &[u8]) -> bool {
-    const PF_EXITING: u64 = 0x4;
-    stat_field(stat, 6).is_some_and(|flags| flags & PF_EXITING != 0)
-}
-
-/// Whether the exit code, the fiftieth field after the name, names a signal. It reads as 0 without permission.
-fn is_killed(stat: &[u8]) -> bool {
-    const SIGNAL: u64 = 0x7f;
-    stat_field(stat, 49).is_some_and(|code| code & SIGNAL != 0)
-}
-
-/// A numeric field of `/proc/<tid>/stat`, counted from 0 after the name, which may contain any character.
-fn stat_field(stat: &[u8], index: usize) -> Option<u64> {
-    let name_end = stat.iter().rposition(|b| *b == b')')?;
-    String::from_utf8_lossy(&stat[name_end + 1..]).split_ascii_whitespace().nth(index)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -505,16 +484,17 @@ mod tests {
 
     #[test]
     fn proc_files_parse() {
-        let status = b"Name:\tx\nState:\tS (sleeping)\nSigPnd:\t0000000000000100\nShdPnd:\t0000000000000002\n\
-            SigBlk:\t0000000000000001\nSigIgn:\t0000000000001000\nSigCgt:\t0000000180014a07\n";
-        let stat = b"12 (a ) b) D 1 2 3 4 5 4194308 0 0";
-        let Caller::Alive(signals) = Caller::parse(status, stat) else { panic!("parses") };
+        let mut status = process::own_status().unwrap();
+        (status.sigpnd, status.shdpnd, status.sigcgt) = (0x100, 2, 0x1_8001_4a07);
+        let exiting_with = |code: i32| {
+            let mut stat = process::stat(std::process::id()).unwrap();
+            (stat.flags, stat.exit_code) = (4_194_308, Some(code));
+            Signals::of(&status, Some(&stat))
+        };
+        let signals = exiting_with(0);
         assert_eq!((signals.pending_thread, signals.pending_process, signals.caught), (0x100, 2, 0x1_8001_4a07));
-        assert!(signals.exiting && !signals.killed);
-        let code = |code: u32| format!("12 (a ) b) D 1 2 3 4 5 4194308 {}{code}", "0 ".repeat(42));
-        let is_killed = |stat: String| matches!(Caller::parse(status, stat.as_bytes()), Caller::Alive(s) if s.killed);
-        assert!(is_killed(code(9)) && is_killed(code(131)) && !is_killed(code(0)) && !is_killed(code(4 << 8)));
-        assert_eq!(Caller::parse(b"State:\tS\n", b""), Caller::Unknown);
+        assert!(signals.exiting);
+        assert_eq!([9, 131, 0, 4 << 8].map(|code| exiting_with(code).killed), [true, true, false, false]);
         assert!(matches!(Caller::inspect(std::process::id()), Caller::Alive(s) if !s.exiting));
         assert_eq!(Caller::inspect(u32::MAX), Caller::Gone);
     }

@@ -18,7 +18,7 @@ pub fn start(mounted: Option<PathBuf>) {
 
 /// Logs only Kafka's warnings, for a program that reports its other problems itself.
 pub fn start_for_kafka() {
-    start_with_filter(None, "proto::log::kafka=warn");
+    start_with_filter(None, "kfs_kafka=warn");
 }
 
 fn start_with_filter(mounted: Option<PathBuf>, default: &str) {

@@ -14,10 +14,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kfs_base::metrics::parse_address;
+use kfs_base::print::escape_controls;
+use kfs_config::{check_prefix, parse_duration, parse_size};
 use nix::unistd::{Group, User};
-use proto::config::{check_prefix, parse_duration, parse_size};
-use proto::metrics::parse_address;
-use proto::print::escape_controls;
 
 use super::mountinfo::MountEntry;
 use super::rate::Rate;
@@ -36,8 +36,7 @@ pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permis
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, bwlimit=, \
                          password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \
-                         rootcontext=, idmap=, compat32, hide_shares, share_dirs, notify, \
-                         offline_reads, metrics=, remount";
+                         rootcontext=, idmap=, compat32, notify, offline_reads, metrics=, remount";
 
 /// The mount options as given. An absent option is `None` or `false`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,10 +101,6 @@ pub struct MountOptions {
     pub idmap_user: Option<bool>,
     /// `compat32`: keep numbers within the range of 32-bit programs.
     pub compat32: bool,
-    /// `hide_shares`: keep `/Shared` out of the root's listing.
-    pub hide_shares: bool,
-    /// `share_dirs`: show the owner's link to a share as a directory.
-    pub share_dirs: bool,
     /// `notify`: give inotify events for other clients' changes.
     pub notify: bool,
     /// `metrics=`: where to serve Prometheus metrics.
@@ -210,8 +205,6 @@ impl MountOptions {
             ("password_file", value(&self.password_file)),
             ("credential", value(&self.credential)),
             ("config", value(&self.config)),
-            ("hide_shares", flag(self.hide_shares)),
-            ("share_dirs", flag(self.share_dirs)),
             ("notify", flag(self.notify)),
             ("offline_reads", flag(self.offline_reads)),
             ("compat32", flag(self.compat32)),
@@ -310,8 +303,6 @@ impl MountOptions {
                 self.idmap_user = Some(map == "user");
             }
             b"compat32" => self.compat32 = flag("compat32", value, true)?,
-            b"hide_shares" => self.hide_shares = flag("hide_shares", value, true)?,
-            b"share_dirs" => self.share_dirs = flag("share_dirs", value, true)?,
             b"notify" => self.notify = flag("notify", value, true)?,
             b"offline_reads" => self.offline_reads = flag("offline_reads", value, true)?,
             b"metrics" => {
@@ -339,7 +330,7 @@ impl MountOptions {
 
 /// Whether the option is meant for mount(8), systemd or autofs, or has no effect on kfs.
 fn is_ignored_option(name: &[u8]) -> bool {
-    const NAMES: [&[u8]; 29] = [
+    const NAMES: [&[u8]; 31] = [
         b"",
         b"_netdev",
         b"nofail",
@@ -370,6 +361,9 @@ fn is_ignored_option(name: &[u8]) -> bool {
         b"nousers",
         b"noowner",
         b"nogroup",
+        // Options of 0.1, whose behaviour every mount has.
+        b"share_dirs",
+        b"hide_shares",
     ];
     // On a remount, mount(8) passes back these options from the kernel's mount table and from utab.
     const FROM_MOUNT_TABLE: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];

@@ -25,7 +25,7 @@ impl FromStr for Rate {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Rate, &'static str> {
-        let rate = proto::config::parse_size(text.strip_suffix("/s").unwrap_or(text)).ok();
+        let rate = kfs_config::parse_size(text.strip_suffix("/s").unwrap_or(text)).ok();
         let rate = rate.filter(|rate| *rate == 0 || *rate >= MIN_RATE).map(Rate);
         rate.ok_or("write at least 1K bytes per second as a whole number, like 500K or 2M, or 0 for no limit")
     }
@@ -40,7 +40,7 @@ impl std::fmt::Display for Rate {
 /// A size such as `100B` or `1.5M`. Only 0 needs no unit, because rsync and rclone read a bare number as KiB.
 pub fn parse_size_with_unit(text: &str) -> Result<u64, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    match (number.parse::<f64>(), proto::config::parse_size(&format!("1{unit}"))) {
+    match (number.parse::<f64>(), kfs_config::parse_size(&format!("1{unit}"))) {
         (Ok(number), Ok(unit_bytes)) if !unit.trim().is_empty() || number == 0.0 => {
             Ok((number * unit_bytes as f64) as u64)
         }

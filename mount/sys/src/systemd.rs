@@ -89,7 +89,7 @@ fn own_cgroup() -> anyhow::Result<String> {
 fn output(command: &mut Command) -> anyhow::Result<String> {
     let program = command.get_program().display().to_string();
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
-    ensure!(output.status.success(), "{program} failed: {}", crate::text::printable(output.stderr.trim_ascii()));
+    ensure!(output.status.success(), "{program} failed: {}", kfs_base::escape::printable(output.stderr.trim_ascii()));
     Ok(String::from_utf8_lossy(output.stdout.trim_ascii()).into_owned())
 }
 

@@ -51,7 +51,7 @@ impl std::fmt::Display for User {
             Use::OpenFile => "has a file open in it",
             Use::Mapping => "has a file mapped from it",
         };
-        write!(f, "{} (pid {}) {how}", crate::text::shown(&self.program), self.pid)
+        write!(f, "{} (pid {}) {how}", kfs_base::escape::shown(&self.program), self.pid)
     }
 }
 

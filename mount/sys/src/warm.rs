@@ -39,7 +39,7 @@ pub struct Capacity {
     pub is_on_disk: bool,
 }
 
-/// `file` must be in a kfs mount. A mount of an older release returns `ENOTTY`.
+/// `file` must be in a kfs mount.
 pub fn call(file: &File, request: Request) -> io::Result<Reply> {
     let mut buffer = encode(&request).ok_or(io::ErrorKind::InvalidInput)?;
     // SAFETY: the command encodes the size of the buffer, and FUSE accesses no more than that.

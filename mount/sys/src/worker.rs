@@ -1,6 +1,6 @@
 //! Worker threads for blocking tasks, so that callers only have to queue them.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 

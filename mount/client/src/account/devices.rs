@@ -1,7 +1,6 @@
 //! Manages the user's password and devices through the home session.
 
-use crate::Client;
-use crate::account::Retry;
+use super::{Account, Retry};
 use crate::types::AccountError;
 use proto::Position;
 use proto::login::{CredentialId, DeviceCredential, Registration};
@@ -10,7 +9,7 @@ use proto::message::{
 };
 use zeroize::Zeroizing;
 
-impl Client {
+impl Account {
     pub async fn devices(&self) -> Result<Vec<Device>, AccountError> {
         Ok(self.devices_as_of().await?.0)
     }
@@ -31,7 +30,7 @@ impl Client {
         let (mut all, mut wanted) = (Vec::new(), Some(0));
         while let Some(page) = wanted {
             let request = AccountRequest::DeviceActions { device: name.to_owned(), page };
-            let AccountResponse::DeviceActions { actions, next } = self.inner.account.request(request).await? else {
+            let AccountResponse::DeviceActions { actions, next } = self.request(request).await? else {
                 return Err(AccountError::UNEXPECTED);
             };
             all.extend(actions);
@@ -46,21 +45,21 @@ impl Client {
     }
 
     async fn devices_as_of(&self) -> Result<(Vec<Device>, Position), AccountError> {
-        match self.inner.account.request(AccountRequest::Devices).await? {
+        match self.request(AccountRequest::Devices).await? {
             AccountResponse::Devices { devices, seen } => Ok((devices, seen)),
             _ => Err(AccountError::UNEXPECTED),
         }
     }
 
     async fn register(&self, id: CredentialId, secret: &[u8]) -> Result<(), AccountError> {
-        let (user, pair) = (self.inner.context.config.user.clone(), &self.inner.context.identity.pair);
+        let (user, pair) = (self.context.config.user.clone(), &self.context.identity.pair);
         // After a password reset this client may hold an outdated private key, which would lock the user out.
         if self.user_key(&user).await?.public_key != pair.public() {
             return Err(AccountRefusal::Revoked.into());
         }
         let (registration, message) = Registration::start(secret).map_err(AccountError::keys)?;
         let start = AccountRequest::StartRegistration { credential: id.clone(), message: message.into() };
-        let AccountResponse::Registration(response) = self.inner.account.request(start).await? else {
+        let AccountResponse::Registration(response) = self.request(start).await? else {
             return Err(AccountError::UNEXPECTED);
         };
         let (secret, pair) = (Zeroizing::new(secret.to_vec()), pair.clone());
@@ -74,10 +73,10 @@ impl Client {
     }
 
     async fn change_credential(&self, change: CredentialChange) -> Result<(), AccountError> {
-        let retry = Retry::new(self.timeout());
+        let retry = Retry::new(self.context.config.timeout);
         loop {
             let (_, seen) = self.devices_as_of().await?;
-            match self.inner.account.request(AccountRequest::ChangeCredential { seen, change: change.clone() }).await {
+            match self.request(AccountRequest::ChangeCredential { seen, change: change.clone() }).await {
                 Err(AccountError::Refused(AccountRefusal::Conflict)) => retry.wait().await?,
                 result => return result.map(drop),
             }

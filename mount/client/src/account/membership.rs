@@ -1,67 +1,77 @@
-//! Lists, creates and opens shares, and changes their members. These are methods of the user's home client.
+//! Lists and creates shares, and changes their members. Only the user's home session can do that.
 
-use crate::Client;
-use crate::account::Retry;
-use crate::auth::{ContentKeys, ShareKey};
-use crate::connection::Connection;
-use crate::types::{AccountError, ClientConfig, ExtensionError, JournalConfig};
+use super::{Account, Retry};
+use crate::auth::ShareKey;
+use crate::share_path::relative_path;
+use crate::types::AccountError;
 use proto::keys::ShareSecret;
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, Member, Role, ShareInfo, ShareTransfer, TransferProof, UserKey,
-    UserName,
+    AccountRefusal, AccountRequest, AccountResponse, Attr, HandoverProof, Member, Role, ShareChange, ShareHandover,
+    ShareInfo, UserKey, UserName,
 };
 use proto::{Ino, Name, NamespaceId};
-use std::sync::Arc;
-use tokio::sync::watch;
-use tokio::time::Instant;
+use std::path::Path;
 
-impl Client {
-    /// The role of the latest session. At home it is [`Role::Owner`].
-    pub fn role(&self) -> Role {
-        self.inner.context.link().map_or(Role::Reader, |link| link.role)
+/// Tells the share's owner or a member that memberships are suspended, and what to do.
+pub fn suspension(share: &ShareInfo) -> Option<String> {
+    share.members.iter().find(|member| share.suspended.contains(&member.user.name))?;
+    let path = kfs_base::escape::shown(Path::new("/").join(relative_path(share)));
+    let cause = "because the server was restored from a backup";
+    if share.role == Some(Role::Owner) {
+        return Some(format!(
+            "members of {path} are suspended, {cause}; check them in `kfs shares`, remove any former ones with \
+             `kfs unshare`, then run `kfs share --confirm`"
+        ));
     }
+    let remedy = match share.is_owner_removed {
+        true => "its owner was removed, so ask the administrator for `kfs-server share transfer`".to_owned(),
+        false => format!("ask {} to run `kfs share --confirm`", share.current_owner()),
+    };
+    Some(format!("your access to {path} is suspended, {cause}; {remedy}"))
+}
 
+impl Account {
     /// This user's identity, from the private key and not from the server.
     pub fn own_key(&self) -> UserKey {
-        let context = &self.inner.context;
-        UserKey::new(context.config.user.clone(), self.namespace(), context.identity.pair.public())
+        let context = &self.context;
+        UserKey::new(context.config.user.clone(), self.context.identity.namespace, context.identity.pair.public())
     }
 
     pub async fn user_key(&self, user: &UserName) -> Result<UserKey, AccountError> {
-        match self.inner.account.request(AccountRequest::UserKey { user: user.clone() }).await? {
+        match self.request(AccountRequest::UserKey { user: user.clone() }).await? {
             AccountResponse::UserKey(key) if key.name == *user => Ok(key),
             _ => Err(AccountError::UNEXPECTED),
         }
     }
 
-    /// The shares that the user owns, is a member of or was removed from. A version-1 cluster has none.
+    /// The shares that the user owns, is a member of or was removed from.
     pub async fn shares(&self) -> Result<Vec<ShareInfo>, AccountError> {
         let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
         while let Some(after) = cursor {
-            match self.inner.account.request(AccountRequest::Shares { after }).await {
-                Ok(AccountResponse::Shares { shares, next }) if next.is_none_or(|next| next > after) => {
+            match self.request(AccountRequest::Shares { after }).await? {
+                AccountResponse::Shares { shares, next } if next.is_none_or(|next| next > after) => {
                     all.extend(shares);
                     cursor = next;
                 }
-                Ok(_) => return Err(AccountError::UNEXPECTED),
-                Err(AccountError::Request(ExtensionError::Unsupported)) => break,
-                Err(error) => return Err(error),
+                _ => return Err(AccountError::UNEXPECTED),
             }
         }
-        self.inner.context.identity.trust.note_listing();
+        self.context.identity.trust.note_listing();
         Ok(all)
     }
 
-    /// Fires when [`Client::shares`] may have changed. An announcement is lost if Kafka loses its record.
-    pub fn share_changes(&self) -> watch::Receiver<()> {
-        self.inner.context.share_changes()
+    /// See [`AccountResponse::ShareRoots`]. No lease covers these attributes.
+    pub async fn share_roots(&self) -> Result<Vec<Attr>, AccountError> {
+        match self.request(AccountRequest::ShareRoots).await? {
+            AccountResponse::ShareRoots(roots) => Ok(roots),
+            _ => Err(AccountError::UNEXPECTED),
+        }
     }
 
     /// Creates an empty share without members, or returns the one with this name and origin.
     pub async fn create_share(&self, name: &Name, origin: Ino) -> Result<ShareInfo, AccountError> {
-        let created =
-            self.inner.account.share_request(AccountRequest::CreateShare { name: name.clone(), origin }).await?;
-        self.inner.context.identity.trust.pin_created(&created).map_err(AccountError::keys)?;
+        let created = self.share_request(AccountRequest::CreateShare { name: name.clone(), origin }).await?;
+        self.context.identity.trust.pin_created(&created).map_err(AccountError::keys)?;
         self.wait_until_in_force(created.namespace).await
     }
 
@@ -83,12 +93,24 @@ impl Client {
         .await
     }
 
-    /// Ends this user's membership. Returns once the user has no session in the share. Needs machine version 3.
+    /// Sets a share's limit, or confirms suspended members.
+    pub async fn amend_share(&self, share: NamespaceId, change: &ShareChange) -> Result<ShareInfo, AccountError> {
+        self.change_members(share, |_, info| {
+            let is_needed = match change {
+                ShareChange::Limit(bytes) => info.limit_bytes != *bytes,
+                ShareChange::Confirm(users) => users.iter().any(|user| info.suspended.contains(user)),
+            };
+            Ok(is_needed.then(|| AccountRequest::AmendShare { share, version: info.version, change: change.clone() }))
+        })
+        .await
+    }
+
+    /// Ends this user's membership. Returns once the user has no session in the share.
     pub async fn leave_share(&self, share: NamespaceId) -> Result<(), AccountError> {
-        let (account, retry) = (&self.inner.account, Retry::new(self.timeout()));
+        let retry = Retry::new(self.context.config.timeout);
         loop {
-            let key = account.share(share).await?.members.pop().map(|member| member.key).unwrap_or_default();
-            match account.request(AccountRequest::LeaveShare { share, key }).await {
+            let key = self.share(share).await?.members.pop().map(|member| member.key).unwrap_or_default();
+            match self.request(AccountRequest::LeaveShare { share, key }).await {
                 Err(AccountError::Refused(AccountRefusal::Conflict)) => retry.wait().await?,
                 result => return result.map(drop),
             }
@@ -97,17 +119,17 @@ impl Client {
 
     /// Makes another user the owner, and this one a writer. Returns once the change is on the server's disk.
     pub async fn transfer_share(&self, share: NamespaceId, to: &UserKey) -> Result<(), AccountError> {
-        let (account, retry) = (&self.inner.account, Retry::new(self.timeout()));
+        let retry = Retry::new(self.context.config.timeout);
         loop {
-            let info = account.share(share).await?;
+            let info = self.share(share).await?;
             if info.transferred_to.as_ref() == Some(&to.name) && !info.is_owner_removed {
                 return self.wait_until_in_force(share).await.map(drop);
             }
-            let (secret, own) = (account.share_secret(&info)?, self.own_key());
-            let mut transfer = ShareTransfer::new(&secret, &info, to, Some(&own)).map_err(AccountError::keys)?;
-            let proof = TransferProof::by_giver(&info, &secret, own, &self.inner.context.identity.pair, to);
+            let (secret, own) = (self.share_secret(&info)?, self.own_key());
+            let mut transfer = ShareHandover::new(&secret, &info, to, Some(&own)).map_err(AccountError::keys)?;
+            let proof = HandoverProof::by_giver(&info, &secret, own, &self.context.identity.pair, to);
             transfer.to.proof = Some(proof.map_err(AccountError::keys)?);
-            match account.request(AccountRequest::TransferShare(Box::new(transfer))).await {
+            match self.request(AccountRequest::TransferShare(Box::new(transfer))).await {
                 // An interrupted command may have made the same transfer meanwhile.
                 Err(AccountError::Refused(AccountRefusal::Conflict | AccountRefusal::NotOwner)) => retry.wait().await?,
                 result => return result.map(drop),
@@ -115,50 +137,18 @@ impl Client {
         }
     }
 
-    pub async fn accept_share_key(&self, share: NamespaceId) -> Result<(), AccountError> {
-        self.inner.account.accept_key(share, None).await
-    }
-
-    /// [`Client::accept_share_key`], but only for the key with this fingerprint.
-    pub async fn confirm_share_key(&self, share: NamespaceId, fingerprint: &str) -> Result<(), AccountError> {
-        self.inner.account.accept_key(share, Some(fingerprint)).await
-    }
-
     /// `None` at home.
     pub fn share_key(&self) -> Option<ShareKey> {
-        self.inner.context.identity.trust.describe(self.namespace(), self.keys().fingerprint())
+        self.context.identity.trust.describe(self.context.identity.namespace, self.context.identity.keys.fingerprint())
     }
 
     /// Deletes a share that has no files, members or snapshots.
     pub async fn delete_share(&self, share: NamespaceId) -> Result<(), AccountError> {
-        let account = &self.inner.account;
-        let Err(error) = account.request(AccountRequest::DeleteShare { share }).await else { return Ok(()) };
+        let Err(error) = self.request(AccountRequest::DeleteShare { share }).await else { return Ok(()) };
         // A resent request finds the share deleted.
         let is_gone = error.refusal() == Some(AccountRefusal::NotOwner)
-            && account.share(share).await.is_err_and(|error| error.refusal() == Some(AccountRefusal::NoSuchShare));
+            && self.share(share).await.is_err_and(|error| error.refusal() == Some(AccountRefusal::NoSuchShare));
         if is_gone { Ok(()) } else { Err(error) }
-    }
-
-    /// Opens a session in a share over this client's Kafka connections. Close it before this client.
-    ///
-    /// After a revocation its calls fail with [`crate::CallError::ShutOut`], until the user is a member again.
-    pub async fn open_share(&self, share: NamespaceId, journal: Option<JournalConfig>) -> Result<Client, AccountError> {
-        self.open_share_with(share, ClientConfig { journal, ..self.inner.context.config.clone() }).await
-    }
-
-    /// A share's keys without a session. A former member gets those from before the revocation.
-    pub fn share_keys(&self, share: &ShareInfo) -> Result<ContentKeys, AccountError> {
-        self.inner.account.share_keys(share)
-    }
-
-    pub(super) async fn open_share_with(
-        &self,
-        share: NamespaceId,
-        config: ClientConfig,
-    ) -> Result<Client, AccountError> {
-        let login = self.inner.account.share_login(share).await?;
-        let connection = Connection::open(config, login, Some(&self.inner), Instant::now()).await?;
-        Ok(Client { inner: Arc::new(connection), home: Some(Arc::new(self.clone())) })
     }
 
     async fn change_members(
@@ -166,13 +156,13 @@ impl Client {
         share: NamespaceId,
         change: impl Fn(&ShareSecret, &ShareInfo) -> Result<Option<AccountRequest>, AccountError>,
     ) -> Result<ShareInfo, AccountError> {
-        let retry = Retry::new(self.timeout());
+        let retry = Retry::new(self.context.config.timeout);
         loop {
-            let mut info = self.inner.account.share(share).await?;
-            let secret = self.inner.account.share_secret(&info)?;
+            let mut info = self.share(share).await?;
+            let secret = self.share_secret(&info)?;
             info.members.extend(info.owner_keys.take().map(|keys| keys.entry));
             let Some(request) = change(&secret, &info)? else { break };
-            match self.inner.account.request(request).await {
+            match self.request(request).await {
                 Ok(_) => break,
                 Err(AccountError::Refused(AccountRefusal::Conflict)) => retry.wait().await?,
                 Err(error) => return Err(error),
@@ -182,9 +172,9 @@ impl Client {
     }
 
     async fn wait_until_in_force(&self, share: NamespaceId) -> Result<ShareInfo, AccountError> {
-        let retry = Retry::new(self.timeout());
+        let retry = Retry::new(self.context.config.timeout);
         loop {
-            match self.inner.account.share(share).await? {
+            match self.share(share).await? {
                 info if info.is_pending => retry.wait().await?,
                 info => return Ok(info),
             }

@@ -1,11 +1,11 @@
 //! A namespace's keys. Encryption uses the newest key generation, and decryption the one that the data names.
 
 use bytes::Bytes;
+use kfs_base::mutex::{read_lock, write_lock};
 use proto::NamespaceId;
 use proto::chunk::{ContentError, ContentKey, SealedValue, ValuePurpose, WrappedKey, open_content, seal_content};
 use proto::keys::{NamespaceKey, ShareSecret};
 use proto::message::{ShareInfo, UserName};
-use proto::mutex::{read_lock, write_lock};
 use proto::seal::{Key, hash_of};
 use std::collections::BTreeMap;
 use std::sync::{RwLock, RwLockReadGuard};

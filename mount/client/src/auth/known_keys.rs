@@ -4,8 +4,9 @@
 //! directories that have pinned the same home key are one user's, and each inherits the pins that it lacks.
 
 use anyhow::{Context, Result, ensure};
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use proto::message::{ShareInfo, UserKey, UserName};
-use proto::small_file::{self, Survives};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -68,7 +69,7 @@ impl KnownKeys {
 
     pub fn read(&self, subject: Subject) -> Result<Option<String>> {
         let path = self.file(subject);
-        let text = match proto::text::read_file(&path, MAX_FILE_BYTES) {
+        let text = match kfs_base::text::read_file(&path, MAX_FILE_BYTES) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
             // The state directory belongs to another account.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && !self.dir.exists() => return Ok(None),

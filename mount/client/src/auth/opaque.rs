@@ -17,6 +17,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use zeroize::Zeroizing;
 
+/// The first machine version that understands every request of this client, which has no fallbacks.
+const NEEDED_MACHINE_VERSION: u32 = 8;
+
 /// Silence after which a login's frame is sent again; doubled each time.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
 
@@ -78,7 +81,7 @@ async fn try_until(
 ) -> Result<Option<LoggedIn>, ConnectError> {
     let given = password(&config.secret);
     let mut secret = match config.secret {
-        Secret::Password(_) => proto::text::password_of(given),
+        Secret::Password(_) => kfs_base::text::password_of(given),
         Secret::Device(_) => Zeroizing::new(given.to_vec()),
     };
     loop {
@@ -109,13 +112,19 @@ async fn try_once(
         Secret::Device(device) => device.id(),
     };
     let (state, ke1) = ClientLogin::start(&secret).map_err(|error| login_error(config, error))?;
-    let start = LoginRequest::Start { user: config.user.clone(), credential: credential.clone(), ke1: ke1.clone() };
+    let start = LoginRequest::Start {
+        user: config.user.clone(),
+        credential: credential.clone(),
+        ke1: ke1.clone(),
+        protocol: Some(LoginRequest::PROTOCOL),
+    };
     let (ke2, half_state) = match attempt.exchange(1, &start).await? {
         LoginReply::Challenge { ke2, half_state } => (ke2, half_state),
         LoginReply::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
         LoginReply::Refused => return Err(ConnectError::WrongLogin { user: config.user.clone() }),
+        LoginReply::Upgrade => return Err(ConnectError::OldClient),
         LoginReply::Done { .. } => return Err(protocol("the login result arrived before the challenge")),
     };
     let user = config.user.clone();
@@ -144,11 +153,15 @@ async fn try_once(
         LoginReply::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
+        LoginReply::Upgrade => return Err(ConnectError::OldClient),
         LoginReply::Challenge { .. } => return Err(protocol("the login challenge arrived twice")),
     };
     let replied_ms = proto::clock::monotonic_ms() as i64;
     let done = LoginDone::open(&finished.session_secret.login_key(), finished.session, &sealed)
         .map_err(|error| protocol(error.to_string()))?;
+    if done.machine_version < Some(NEEDED_MACHINE_VERSION) {
+        return Err(ConnectError::OldServers { needed: NEEDED_MACHINE_VERSION });
+    }
     let keys_failed = |reason: String| ConnectError::Keys { user: config.user.clone(), reason };
     let pair = KeyPair::unwrap(&done.wrapped_private_key, &finished.export_key, config.user.as_str(), &credential)
         .map_err(|error| keys_failed(error.to_string()))?;

@@ -4,10 +4,10 @@
 
 use super::known_keys::{KnownKeys, Subject, path_fingerprint};
 use anyhow::{Context, Result, anyhow, ensure};
-use kfs_sys::text::quoted;
+use kfs_base::escape::quoted;
+use kfs_base::mutex::lock;
 use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
-use proto::message::{Role, ShareInfo, TransferProof, UserKey, UserName};
-use proto::mutex::lock;
+use proto::message::{HandoverProof, Role, ShareInfo, UserKey, UserName};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -114,9 +114,9 @@ impl Trust {
             Some(proof) if !proof.verify(share, secret, pair, &self.home) => {
                 return Ok(self.share_pin(share)?.is_none());
             }
-            Some(TransferProof::Administrator { .. }) => true,
+            Some(HandoverProof::Administrator { .. }) => true,
             _ if self.looks_own(share) => false,
-            Some(TransferProof::Giver { user, .. }) => match self.pinned(Subject::User(&user.name))? {
+            Some(HandoverProof::Giver { user, .. }) => match self.pinned(Subject::User(&user.name))? {
                 Some(pinned) => pinned == user.fingerprint(),
                 None => self.admit_first_use(share, &format!("{} (key {})", user.name, user.fingerprint()))?,
             },

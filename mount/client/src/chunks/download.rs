@@ -13,11 +13,11 @@ use crate::auth::Link;
 use crate::context::ClientContext;
 use crate::types::CallError;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::frame::{Frame, Kind};
 use proto::log::Topic;
 use proto::message::{self, Delayed, PartialDownload, Served};
-use proto::mutex::lock;
 use proto::seal::{Context, Direction, Head, open, seal};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
@@ -83,6 +83,7 @@ struct Read {
     at: Instant,
 }
 
+#[derive(Default)]
 struct WantedChunk {
     readers: Vec<oneshot::Sender<Result<Bytes, CallError>>>,
     /// The first reader that waited for the chunk; `None` for read-ahead.
@@ -96,7 +97,7 @@ struct WantedChunk {
     missing: u32,
 }
 
-/// Content that is being downloaded; see [`crate::Client::download_all`].
+/// Content that is being downloaded; see [`crate::content::Content::download_all`].
 #[derive(Debug)]
 pub struct Download(oneshot::Receiver<Result<Bytes, CallError>>);
 
@@ -372,15 +373,7 @@ impl Downloads {
         let queue = &mut self.queue;
         let wanted = self.chunks.entry(*name).or_insert_with(|| {
             queue.push(*name, reader);
-            WantedChunk {
-                readers: Vec::new(),
-                reader,
-                requested_at: None,
-                subscription: None,
-                attempts: 0,
-                damaged: 0,
-                missing: 0,
-            }
+            WantedChunk { reader, ..WantedChunk::default() }
         });
         wanted.readers.push(done);
         if let Some(reader) = reader {

@@ -3,8 +3,8 @@
 //! * A chunk that a reader waits for goes before read-ahead, even if it was queued as read-ahead.
 //! * Readers take turns, each in its own order, so none waits for all of the kernel's read-ahead for another.
 
+use kfs_base::fair_queue::FairQueue;
 use proto::chunk::ChunkName;
-use proto::fair_queue::FairQueue;
 use proto::log::Topic;
 use std::collections::VecDeque;
 

@@ -2,7 +2,7 @@
 //!
 //! A request is sent only with a [`Subscription`], and holds it until the reply arrives.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! In a mount, a write waits before it enters the buffer, and a download before it is requested. So nothing that the
 //! server, a lease or a retransmission timer waits for is ever delayed.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

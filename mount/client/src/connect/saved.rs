@@ -12,10 +12,11 @@ mod invited;
 use super::{Access, Login};
 use crate::{ConnectError, try_login};
 use anyhow::Context;
-use kfs_sys::text::shown;
-use proto::config::{Config, Options};
-use proto::log::kafka::KafkaSettings;
-use proto::small_file::{self, Survives};
+use kfs_base::escape::shown;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
+use kfs_config::{Config, Options};
+use kfs_kafka::KafkaSettings;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal, Write};
@@ -56,7 +57,10 @@ pub fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
         }
         if !io::stdin().is_terminal() {
             damage::check_choice(config.user.as_deref(), Some(&login))?;
-            proto::errln!("kfs: trying the login saved for {}; `kfs login --moved` updates it", shown(&login.brokers));
+            kfs_base::errln!(
+                "kfs: trying the login saved for {}; `kfs login --moved` updates it",
+                shown(&login.brokers)
+            );
             return Ok(login.at_new_address(&config));
         }
     }
@@ -297,7 +301,7 @@ impl SavedLogin {
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
-                proto::errln!(
+                kfs_base::errln!(
                     "kfs: cannot use the login saved for {} at {}: {error:#}",
                     shown(&login.brokers),
                     shown(brokers)
@@ -360,7 +364,7 @@ impl SavedLogin {
         if !meta.is_file() {
             return Err(io::Error::other("not a regular file"));
         }
-        let login = serde_json::from_str(&proto::text::read_file(&path, MAX_DESCRIPTION_BYTES)?)?;
+        let login = serde_json::from_str(&kfs_base::text::read_file(&path, MAX_DESCRIPTION_BYTES)?)?;
         Ok((meta.modified()?, SavedLogin { dir: dir.to_owned(), ..login }))
     }
 

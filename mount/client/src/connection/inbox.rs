@@ -10,16 +10,16 @@ mod rebalance;
 mod routes;
 
 use crate::auth::Link;
+use crate::chunks::Downloader;
 use crate::context::ClientContext;
 use crate::session::{Incoming, Session};
-use crate::transfer::Downloader;
 use crate::types::ConnectError;
 use futures_util::future::try_join;
+use kfs_base::mutex::lock;
+use kfs_kafka::connection::Backoff;
 use proto::frame::{Frame, Kind, frames};
-use proto::log::connection::Backoff;
 use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
 use proto::message::{NotificationBody, Refusal, Reply, Response, ShareInfo};
-use proto::mutex::lock;
 use proto::seal::{Context, Direction, Opened, open};
 use proto::{NotificationNo, RequestNo, inline, task};
 use routes::{Route, Routes};
@@ -94,7 +94,7 @@ impl Inbox {
         self.context.traffic.down.add(proto::clock::monotonic_ms(), bytes);
         let awaited: Vec<Option<[u8; 32]>> = self.session.inspect(|core| {
             let number = |frame: &Frame| RequestNo(frame.header().number);
-            frames.iter().map(|frame| core.awaited_hash(link.session, number(frame))).collect()
+            frames.iter().map(|frame| core.status().awaited_hash(link.session, number(frame))).collect()
         });
         let messages =
             frames.iter().zip(awaited).filter_map(|(frame, hash)| self.decrypt_frame(link, partition, frame, hash));

@@ -7,8 +7,9 @@ use crate::context::ClientContext;
 use crate::core::Core;
 use crate::session::Session;
 use crate::types::ConnectError;
+use kfs_kafka::connection;
 use proto::clock::monotonic_ms;
-use proto::log::{Consumer, LogError, connection};
+use proto::log::{Consumer, LogError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -69,7 +70,7 @@ impl Reconnector {
             let wait = match self.log_in_again(&mut replies).await {
                 Ok(Some((link, ticket))) => {
                     // If the server has replied meanwhile, the old session continues.
-                    if !self.session.inspect(Core::wants_session) {
+                    if !self.session.inspect(|core| core.status().wants_session()) {
                         continue;
                     }
                     match self.open_session(link, ticket).await {
@@ -98,7 +99,7 @@ impl Reconnector {
     /// Waits while an outage of Kafka explains the silence of a live session.
     async fn needs_login(&self) -> bool {
         let started = Instant::now();
-        while self.session.inspect(Core::wants_session) {
+        while self.session.inspect(|core| core.status().wants_session()) {
             let since_disruption = self.context.config.log.link_status().since_disruption;
             if !self.session.inspect(Core::is_live)
                 || connection::may_replace_silent_session(since_disruption, started.elapsed())
@@ -144,7 +145,9 @@ impl Reconnector {
             ConnectError::Log(LogError::NoTopic { topic, .. }) => {
                 format!("Kafka does not know the topic {topic}; this is normal just after a broker starts")
             }
-            _ if self.home.is_some() && is_refusal(error) => "access to the share was revoked".to_owned(),
+            _ if self.home.is_some() && is_refusal(error) => {
+                "access to the share was revoked or suspended; see `kfs shares`".to_owned()
+            }
             _ => error.to_string(),
         };
         self.report_failure(&reason, is_refusal(error));

@@ -2,19 +2,18 @@
 
 mod gaps;
 
-use super::failed_calls::{Effect, FailedCalls};
+use crate::chunks::Uploader;
 use crate::context::ClientContext;
 use crate::core::attempts::{Attempt, Fate};
+use crate::core::content;
 use crate::core::incomplete::written_file;
-use crate::core::{Core, content};
 use crate::journal::{Adopted, AdoptedEntry, Journal, ReplayLock};
 use crate::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
-use crate::session::{Session, note_withdrawn};
-use crate::transfer::Uploader;
+use crate::session::failed_calls::{Effect, FailedCalls};
+use crate::session::{Request, Session, note_withdrawn};
 use crate::types::{CallError, ConnectError};
-use bytes::Bytes;
 use gaps::{GapFinder, Withheld};
-use proto::message::{Ended, FeedRequest, Op, Outcome, Reply, View};
+use proto::message::{Attr, Ended, FeedRequest, Op, Reply, View};
 use proto::planted::{Bug, planted};
 use proto::{Ino, task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +64,7 @@ impl Replayer {
         for mut entry in unapplied {
             entry.op = self.reupload_chunks(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
             let done_in = entry.done_in(&ended);
-            sent.push(self.session.submit_journaled(entry, done_in));
+            sent.push(self.session.submit(Request::adopted(entry, done_in)));
         }
         self.session.finish_adoption();
         if !sent.is_empty() {
@@ -110,8 +109,8 @@ impl Replayer {
             self.settle_provisional(journal, entry, fate, ended);
             return None;
         }
-        let is_new_epoch =
-            entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::position).seen.map(|seen| seen.epoch);
+        let is_new_epoch = entry.seen.map(|seen| seen.epoch)
+            != self.session.inspect(|core| core.status().position()).seen.map(|seen| seen.epoch);
         let reason = match fate {
             _ if entry.is_refused => "the server rejected the change".to_owned(),
             Fate::Executed(reply) => match reply.and_then(Reply::refusal) {
@@ -132,7 +131,7 @@ impl Replayer {
 
     /// Finds the changes that build on content which a new epoch lacks, and which no journal has.
     async fn find_gaps(&self, entries: &[AdoptedEntry], ended: &[Ended]) -> Result<Withheld, CallError> {
-        let epoch = self.session.inspect(Core::position).seen.unwrap_or_default().epoch;
+        let epoch = self.session.inspect(|core| core.status().position()).seen.unwrap_or_default().epoch;
         let epochs_since = |entry: &AdoptedEntry| entry.seen.map_or(0, |seen| epoch.0.saturating_sub(seen.epoch.0));
         // A state that may be an old copy skips epoch numbers. In any other, a write beyond the end was meant so.
         let may_be_restored = entries.iter().any(|entry| epochs_since(entry) > 1);
@@ -157,14 +156,13 @@ impl Replayer {
     /// The sizes of those files that exist. The server rejects changes to the others.
     async fn sizes(&self, files: BTreeSet<Ino>) -> Result<BTreeMap<Ino, u64>, CallError> {
         let mut sizes = BTreeMap::new();
-        let request = |ino: &Ino| self.session.submit_now(Op::View(View::Getattr { ino: *ino }), Bytes::new());
+        let request = |ino: &Ino| self.session.submit(View::Getattr { ino: *ino }.into());
         for files in Vec::from_iter(files).chunks(MEASURED_AT_ONCE) {
             for submitted in Vec::from_iter(files.iter().map(request)) {
                 // Mounting times out even with `hard`.
                 let wait_limit = self.context.wait_limit().bounded(self.context.config.timeout);
-                match self.session.wait_for(submitted, &wait_limit).await.map(|reply| reply.outcome) {
-                    Ok(Outcome::Entry(attr)) => _ = sizes.insert(attr.ino, attr.size),
-                    Ok(_) => return Err(CallError::WrongAnswer { op: "getattr" }),
+                match self.session.wait_for(submitted, &wait_limit).await.and_then(|reply| reply.typed::<Attr>()) {
+                    Ok(reply) => _ = sizes.insert(reply.outcome.ino, reply.outcome.size),
                     Err(CallError::Refused { .. }) => {}
                     Err(error) => return Err(error),
                 }
@@ -218,7 +216,6 @@ async fn report_abandoned(session: &Session, report: &FeedRequest) {
     for _ in 0..REPORT_ATTEMPTS {
         match session.report(report.clone()).await {
             Err(error) if error.refusal().is_none() => {}
-            // Older servers refuse it, and record no closes either.
             _ => return,
         }
     }

@@ -2,8 +2,10 @@
 //!
 //! Nearby extents of the same chunk, which edits leave, share one download.
 
-use super::{ChunkPart, Started, read_blocks, start};
-use crate::{CallError, Client, Reader, part};
+use super::{ChunkPart, Content, Started, start};
+use crate::auth::part;
+use crate::chunks::Reader;
+use crate::types::CallError;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture};
 use proto::chunk::{CHUNK_BYTES, ChunkName};
@@ -27,21 +29,21 @@ const MAX_KEPT_CHUNKS: usize = 8;
 const MAX_PARTIAL_BYTES: u32 = CHUNK_BYTES as u32 / 2;
 
 /// Returns the plain content of an extent that came with this payload. A mount may do that for a command.
-type ReadExtent<E> = Arc<dyn Fn(StoredExtent, Bytes) -> BoxFuture<'static, Content<E>> + Send + Sync>;
-type Content<E> = Result<Bytes, E>;
+type ReadExtent<E> = Arc<dyn Fn(StoredExtent, Bytes) -> BoxFuture<'static, Plain<E>> + Send + Sync>;
+type Plain<E> = Result<Bytes, E>;
 
 pub struct ExtentReader<E> {
     read: ReadExtent<E>,
     payload: Bytes,
     uses: BTreeMap<ChunkName, Uses>,
     /// The chunks that later extents need, least recently used first.
-    kept: VecDeque<(ChunkName, Arc<OnceCell<Content<E>>>)>,
-    running: VecDeque<Started<(StoredExtent, Content<E>, Duration)>>,
+    kept: VecDeque<(ChunkName, Arc<OnceCell<Plain<E>>>)>,
+    running: VecDeque<Started<(StoredExtent, Plain<E>, Duration)>>,
     window: usize,
     bounds: RangeInclusive<usize>,
     is_refilling: bool,
     /// See [`ExtentReader::within`].
-    range: Option<(Range<u64>, Reader, Option<Client>)>,
+    range: Option<(Range<u64>, Reader, Option<Arc<Content>>)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -59,9 +61,9 @@ impl<E: From<CallError> + Clone + Send + Sync + 'static> ExtentReader<E> {
         ExtentReader { read, payload, uses, kept, running, window, bounds, is_refilling: false, range: None }
     }
 
-    /// Cuts each extent to `range`, which it must overlap. A `client` downloads a small rest without its whole chunk.
-    pub fn within(self, range: Range<u64>, reader: Reader, client: Option<Client>) -> Self {
-        ExtentReader { range: Some((range, reader, client)), ..self }
+    /// Cuts each extent to `range`, which it must overlap. With `partial`, it downloads a small rest without its whole chunk.
+    pub fn within(self, range: Range<u64>, reader: Reader, partial: Option<Arc<Content>>) -> Self {
+        ExtentReader { range: Some((range, reader, partial)), ..self }
     }
 
     /// Announces the extents that will be read next, and the payload that came with them. Downloads keep running.
@@ -107,15 +109,15 @@ impl<E: From<CallError> + Clone + Send + Sync + 'static> ExtentReader<E> {
     /// Downloads one of the page's extents after `turn`. The download continues while the caller blocks.
     pub fn start(&mut self, mut extent: StoredExtent, turn: impl Future<Output = ()> + Send + 'static) {
         let mut partial = None;
-        if let Some((range, reader, client)) = &self.range {
+        if let Some((range, reader, source)) = &self.range {
             let whole_len = extent.len;
             let skipped = range.start.saturating_sub(extent.offset) as u32;
             extent.len = (range.end - extent.offset).min(whole_len.into()) as u32 - skipped;
             extent.offset += u64::from(skipped);
             extent.chunk_from = extent.chunk_from.saturating_add(skipped);
             let is_partial = extent.inline.is_none() && extent.len < whole_len && extent.len <= MAX_PARTIAL_BYTES;
-            let client = client.clone().filter(|_| is_partial);
-            partial = client.map(|client| Box::pin(read_part(client, extent.clone(), *reader, self.read.clone())));
+            let source = source.clone().filter(|_| is_partial);
+            partial = source.map(|source| Box::pin(read_part(source, extent.clone(), *reader, self.read.clone())));
         }
         let whole = self.read(&extent);
         self.running.push_back(start(async move {
@@ -139,7 +141,7 @@ impl<E: From<CallError> + Clone + Send + Sync + 'static> ExtentReader<E> {
     }
 
     /// The content of one of the page's extents, outside the window. Call this in the order of their offsets.
-    pub fn read(&mut self, extent: &StoredExtent) -> impl Future<Output = Content<E>> + use<E> {
+    pub fn read(&mut self, extent: &StoredExtent) -> impl Future<Output = Plain<E>> + use<E> {
         let &StoredExtent { offset, chunk, chunk_from, len, .. } = extent;
         let uses = self.uses[&chunk];
         let kept = self.kept.iter().position(|(name, _)| *name == chunk).and_then(|index| self.kept.remove(index));
@@ -162,13 +164,13 @@ impl<E: From<CallError> + Clone + Send + Sync + 'static> ExtentReader<E> {
 
 /// `None` if the whole chunk must be downloaded.
 async fn read_part<E: From<CallError>>(
-    client: Client,
+    source: Arc<Content>,
     extent: StoredExtent,
     reader: Reader,
     read: ReadExtent<E>,
-) -> Option<Content<E>> {
+) -> Option<Plain<E>> {
     let wanted = (&extent.chunk, &extent.key, extent.chunk_from, extent.len);
-    Some(match read_blocks(&client, wanted, Some(reader), &client.patience(), |_, _| ()).await.transpose()? {
+    Some(match source.read_blocks(wanted, Some(reader), &source.context.wait_limit(), |_, _| ()).await.transpose()? {
         Ok(ChunkPart::Plain(plain)) => Ok(plain),
         Ok(ChunkPart::Whole(sealed)) => {
             read(StoredExtent { inline: Some((0, sealed.len() as u32)), ..extent }, sealed).await

@@ -3,7 +3,7 @@
 //! An outage repeats several faults whose messages differ only in numbers. Each is logged once.
 
 use crate::types::LastFault;
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::sync::Mutex;
 
 /// A fault is logged again if it recurs after this long.

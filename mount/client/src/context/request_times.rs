@@ -2,8 +2,8 @@
 //!
 //! The feed names no session, and mounts can share an author. But it repeats each request's time, to the nanosecond.
 
+use kfs_base::mutex::lock;
 use proto::Time;
-use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 

@@ -1,6 +1,6 @@
 //! Counts the bytes that a home and its shares exchange with Kafka, in total and over the last seconds.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::sync::Mutex;
 
 /// Rates are averages over this time, because one chunk takes several seconds on a slow link.

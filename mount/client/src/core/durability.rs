@@ -7,12 +7,11 @@
 
 use super::attempts::Fate;
 use super::incomplete::written_file;
-use super::{Action, Core, Entry, Stored, Waiter};
+use super::{Action, Core, Entry, Waiter};
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::durability::{ChunkState, Query, Report};
+use proto::durability::{Query, Report};
 use proto::message::{Ended, Op, Outcome, Reply, SessionOp};
-use proto::planted::{Bug, planted};
 use proto::{NotificationNo, Position};
 
 impl<W: Waiter> Core<W> {
@@ -27,11 +26,6 @@ impl<W: Waiter> Core<W> {
         self.schedule_query();
     }
 
-    /// Whether changes that the log has lost wait to be sent.
-    pub(crate) fn is_replaying(&self) -> bool {
-        self.queue.is_replaying()
-    }
-
     /// Completes [`Action::Repair`]. Without `content` the chunk stays lost.
     pub(crate) fn repair(&mut self, now_ms: u64, name: ChunkName, content: Option<Bytes>, out: &mut Vec<Action<W>>) {
         match content {
@@ -43,23 +37,6 @@ impl<W: Waiter> Core<W> {
                 self.send_ready(now_ms, out);
             }
         }
-    }
-
-    /// Whether the log alone guarantees the locally completed changes with sequence numbers up to `up_to`.
-    ///
-    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe
-    /// once the log has it, unless the delegation may have been revoked by then.
-    pub(crate) fn stored(&self, now_ms: u64, up_to: u64) -> Stored {
-        if planted(Bug::SyncedBeforeStored) {
-            return Stored::Safe;
-        }
-        let is_selected = |entry: &Entry<W>| entry.is_completed && (entry.order <= up_to || entry.is_retry);
-        let is_behind = self.queue.entries().chain(self.server_queue.entries()).any(is_selected);
-        let may_be_revoked = self.notifications.has_overdue_recall(now_ms) || self.grants.is_returning();
-        if !self.is_live() || !self.grants.table().are_valid(now_ms) || is_behind || may_be_revoked {
-            return Stored::Unknown;
-        }
-        self.window.stored(is_selected)
     }
 
     pub(super) fn retain(&mut self, now_ms: u64, entry: &Entry<W>, outcome: &Outcome, at: Position) {
@@ -98,10 +75,7 @@ impl<W: Waiter> Core<W> {
 
     /// Processes the durability report in the reply to a renewal that carried `query`.
     pub(super) fn on_renewal_reply(&mut self, now_ms: u64, query: &[u8], report: &[u8], out: &mut Vec<Action<W>>) {
-        if let Some(query) = Query::decode(query) {
-            // An older server never reports, so its acknowledgement has to do.
-            let assumed = || Report::new(u64::MAX, 0, vec![ChunkState::Durable; query.chunks.len()]);
-            let report = Report::decode(report).unwrap_or_else(assumed);
+        if let Some((query, report)) = Query::decode(query).zip(Report::decode(report)) {
             let released = self.retained.release(now_ms, &query.chunks, &report);
             released.iter().for_each(|entry| self.note_released(entry));
             out.extend((!released.is_empty()).then_some(Action::Released(released)));

@@ -18,9 +18,10 @@ use std::collections::{BTreeSet, VecDeque};
 /// How many ended sessions are remembered. The server accepts the chunks of fewer than this.
 const MAX_PAST_SESSIONS: usize = 128;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     /// There is no session, so the client must log in.
+    #[default]
     Login,
     Opening {
         since_ms: u64,
@@ -30,6 +31,7 @@ pub(super) enum Phase {
     Closed,
 }
 
+#[derive(Default)]
 pub(super) struct Lifecycle {
     phase: Phase,
     /// The session that is live or opening.
@@ -56,16 +58,7 @@ struct OpenRecord {
 
 impl Lifecycle {
     pub fn new(predecessors: Vec<SessionId>) -> Lifecycle {
-        Lifecycle {
-            phase: Phase::Login,
-            current: None,
-            open: None,
-            opened_at: Position::default(),
-            alive_ms: 0,
-            predecessors,
-            past_sessions: VecDeque::new(),
-            reference_ttl_ms: 0,
-        }
+        Lifecycle { predecessors, ..Lifecycle::default() }
     }
 
     pub fn phase(&self) -> Phase {

@@ -83,7 +83,7 @@ impl HeldLocks {
         })
     }
 
-    /// Processes the reply to a reclaim. A version-1 server refuses it, which loses the locks.
+    /// Processes the reply to a reclaim. A refusal loses the locks.
     pub fn reclaimed<W>(&mut self, entry: &Entry<W>, reply: &Reply, payload: &[u8], out: &mut Vec<Action<W>>) {
         if let Some(Extension::Reclaim(files)) = entry.extension.as_deref()
             && reply.result != Err(Refusal::Again)

@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 /// break every batch into single files.
 const FLUSH_INTERVAL_MS: u64 = 15;
 
+#[derive(Default)]
 pub(super) struct Notifications {
     sequence: Sequence,
     kernel: KernelInvalidations,
@@ -48,14 +49,7 @@ pub(super) struct Arrival {
 impl Notifications {
     /// With `is_adopting`, the journals of earlier mounts have yet to be replayed.
     pub fn new(is_adopting: bool) -> Notifications {
-        Notifications {
-            sequence: Sequence::default(),
-            kernel: KernelInvalidations::default(),
-            replay: Replay::new(is_adopting),
-            recalls: BTreeMap::new(),
-            flushes: 0,
-            next_flush_ms: 0,
-        }
+        Notifications { replay: Replay::new(is_adopting), ..Notifications::default() }
     }
 
     /// Forgets the old session's notifications. Requests with sequence numbers up to `last_order` are replayed.

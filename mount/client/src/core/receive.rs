@@ -9,22 +9,10 @@ use bytes::Bytes;
 use proto::message::{
     self, Extension, Notification, NotificationBody, Op, Outcome, Refusal, Resource, SessionOp, View,
 };
-use proto::{NotificationNo, Position, RequestNo, SessionId};
+use proto::{NotificationNo, Position, RequestNo};
 
 impl<W: Waiter> Core<W> {
-    /// The hash of the request that a reply with this number must authenticate, if such a reply is expected.
-    pub(crate) fn awaited_hash(&self, session: SessionId, number: RequestNo) -> Option<[u8; 32]> {
-        if self.session() != Some(session) {
-            return None;
-        }
-        match self.lifecycle.phase() {
-            Phase::Opening { .. } => self.lifecycle.open_hash().filter(|_| number == RequestNo(0)),
-            Phase::Live => self.window.hash(number),
-            Phase::Login | Phase::Closed => None,
-        }
-    }
-
-    /// Handles an authenticated reply that matches [`Core::awaited_hash`].
+    /// Handles an authenticated reply that matches `Status::awaited_hash`.
     pub(crate) fn on_reply(
         &mut self,
         now_ms: u64,
@@ -85,10 +73,6 @@ impl<W: Waiter> Core<W> {
                 }
             }
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
-            Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
-                self.no_recall.refused(now_ms);
-                self.queue.retry(Entry { extension: None, ..entry }, self.session(), out);
-            }
             _ => {
                 if let Some((entry, reply, payload)) = self.window.pass_or_hold(number, (entry, reply, payload)) {
                     self.finish(now_ms, entry, reply, payload, out);

@@ -30,7 +30,8 @@ impl<W: Waiter> Core<W> {
         }
         self.leave_session(now_ms, out);
         // Any session in which a change was sent may have executed it.
-        let sessions = self.retained.entries().chain(self.pending()).flat_map(|entry| entry.attempts.sessions());
+        let sessions =
+            self.retained.entries().chain(self.status().pending()).flat_map(|entry| entry.attempts.sessions());
         let body =
             Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.grants.is_delegable() };
         out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.reference_ttl_ms)?);

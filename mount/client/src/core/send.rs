@@ -23,7 +23,12 @@ impl<W: Waiter> Core<W> {
                 path.mark.get_or_insert(mark);
             }
         }
-        self.no_recall.mark_view(now_ms, &mut entry);
+        if self.skips_recalls && matches!(entry.op, Op::View(_)) {
+            let extension = entry.extension.get_or_insert_with(|| Box::new(Extension::NoRecall));
+            if let Extension::Path(path) = &mut **extension {
+                path.no_recall = true;
+            }
+        }
         if matches!(self.lifecycle.phase(), Phase::Closed) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         } else if !self.queue.make_space(&entry.op) {
@@ -65,16 +70,6 @@ impl<W: Waiter> Core<W> {
             return None;
         }
         self.window.appended(now_ms, number, offset, !self.queue.is_empty(), &mut self.alarm)
-    }
-
-    /// Whether a new request would be sent at once, or behind a short batch.
-    pub(crate) fn sends_at_once(&self) -> bool {
-        self.window.log_has_capacity() && self.window.is_open(self.queue.front()) && self.queue.is_short()
-    }
-
-    /// Whether few enough bytes await the log's acknowledgement to send more.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.window.log_has_capacity()
     }
 
     /// Whether the server may queue this change behind an earlier one on the same inode ([`Op::named`]). It must not

@@ -15,10 +15,11 @@ use kfs_machine::Machine;
 use kfs_machine::effect::Effect;
 use kfs_machine::kv::MemoryKv;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
-use proto::frame::Kind;
+use proto::durability::{ChunkState, Query, Report};
+use proto::frame::{Kind, frames};
 use proto::keys::ClusterKey;
 use proto::log::Topic;
-use proto::message::{self, Outcome, Refusal, SessionOp};
+use proto::message::{self, Op, Outcome, Refusal, SessionOp};
 use proto::message::{AttrChange, FileKind, Lease, NewInode, Owner, ServerBody, ServerRecord, Ticket, UserName};
 use proto::message::{Notification, NotificationBody};
 use proto::message::{Piece, Source, Upload, View, WriteAt, XattrHow};
@@ -196,6 +197,7 @@ impl Sim {
             volatile: false,
             from: None,
             uploads_lost: false,
+            is_restore: false,
         };
         sim.server_record(epoch);
         for client in 0..clients {
@@ -232,6 +234,7 @@ impl Sim {
         for effect in applied.effects {
             match effect {
                 Effect::Answer { to, number, request, answer: reply, payload, .. } => {
+                    let payload = durability_report(&record, number).unwrap_or(payload);
                     self.send_to(to.session, |client, session| Event::Reply {
                         client,
                         session,
@@ -322,7 +325,7 @@ impl Sim {
     }
 
     fn want_session(&mut self, client: usize) {
-        if !self.clients[client].login_pending && self.clients[client].core.wants_session() {
+        if !self.clients[client].login_pending && self.clients[client].core.status().wants_session() {
             self.clients[client].login_pending = true;
             let ms = self.now_ms + 200 + self.delay();
             self.at(ms, Event::Login { client });
@@ -331,7 +334,7 @@ impl Sim {
 
     fn login(&mut self, client: usize) {
         self.clients[client].login_pending = false;
-        if !self.clients[client].core.wants_session() {
+        if !self.clients[client].core.status().wants_session() {
             return;
         }
         self.sessions += 1;
@@ -404,7 +407,7 @@ impl Sim {
             if self.clients[client].paused_until > self.now_ms {
                 continue;
             }
-            if self.clients[client].core.wake_ms() <= self.now_ms {
+            if self.clients[client].core.status().wake_ms() <= self.now_ms {
                 self.act(client, |core, now, out| core.poll(now, out));
             }
             self.want_session(client);
@@ -433,7 +436,7 @@ impl Sim {
                 });
             }
             Event::Reply { client, session, number, request, reply, payload } => {
-                if self.clients[client].core.awaited_hash(session, number) == Some(request) {
+                if self.clients[client].core.status().awaited_hash(session, number) == Some(request) {
                     self.act(client, |core, now, out| core.on_reply(now, number, *reply, payload, out));
                 }
             }
@@ -503,4 +506,11 @@ fn opened() -> Sim {
 
 fn at(offset: u64) -> Position {
     Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 }
+}
+
+/// The reply to a request's query, from a server that has everything on disk. The state machine leaves it to the server.
+fn durability_report(record: &Bytes, number: RequestNo) -> Option<Bytes> {
+    let frame = frames(record.clone()).ok()?.into_iter().find(|frame| frame.header().number == number.0)?;
+    let query = Query::decode(&frame.payload())?;
+    Some(Report::new(u64::MAX, 0, vec![ChunkState::Durable; query.chunks.len()]).encode())
 }

@@ -7,7 +7,7 @@ use super::file::{JournalFile, Pending};
 use super::{CONFLICTS, Links, make_dir, tag_of};
 use crate::auth::{ContentKeys, KeyError, part};
 use bytes::Bytes;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Time;
 use proto::message::{Op, Piece, Source};
 use proto::seal::{Key, hash_of};

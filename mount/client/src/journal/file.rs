@@ -19,7 +19,7 @@ use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, se
 use proto::{Ino, Position, RequestNo, SessionId, Time};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{pwritev, retry_on_intr};
-use scan::read_past_bad_sectors;
+use scan::{Scanner, read_past_bad_sectors};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -156,12 +156,13 @@ pub(super) struct JournalFile {
     is_damaged: bool,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Span {
     at: u64,
     bytes: u64,
 }
 
+#[derive(Default)]
 struct StoredRequest {
     span: Span,
     chunks: BTreeSet<ChunkName>,
@@ -211,12 +212,16 @@ impl JournalFile {
             let _ = fs::remove_file(path);
             return Err(error);
         }
-        Ok(JournalFile {
+        Ok(JournalFile::without_records(file, path, &header))
+    }
+
+    fn without_records(file: File, path: &Path, header: &[u8]) -> JournalFile {
+        JournalFile {
             file,
             path: path.to_owned(),
-            id,
-            created_ms,
-            boot: this_boot(),
+            id: header[16..32].try_into().expect("16 bytes"),
+            created_ms: u64::from_le_bytes(header[8..16].try_into().expect("8 bytes")),
+            boot: header[32..48].try_into().expect("16 bytes"),
             end: HEADER_BYTES,
             requests: BTreeMap::new(),
             contents: BTreeMap::new(),
@@ -225,7 +230,7 @@ impl JournalFile {
             sent_in: None,
             has_header: true,
             is_damaged: false,
-        })
+        }
     }
 
     /// Locks and scans an orphaned file. Returns `None` if another client holds it, or has just removed it.
@@ -270,22 +275,8 @@ impl JournalFile {
         let mut header = [0; HEADER_BYTES as usize];
         let length = file.metadata()?.len();
         read_past_bad_sectors(&file, &mut header[..length.min(HEADER_BYTES) as usize], 0)?;
-        let mut scanned = JournalFile {
-            file,
-            path: path.to_owned(),
-            id: header[16..32].try_into().expect("16 bytes"),
-            created_ms: u64::from_le_bytes(header[8..16].try_into().expect("8 bytes")),
-            boot: header[32..48].try_into().expect("16 bytes"),
-            end: HEADER_BYTES,
-            requests: BTreeMap::new(),
-            contents: BTreeMap::new(),
-            unflushed_done: Vec::new(),
-            session: None,
-            sent_in: None,
-            has_header: true,
-            is_damaged: false,
-        };
-        scanned.scan(key, &header[..8], length)?;
+        let mut scanned = JournalFile::without_records(file, path, &header);
+        Scanner { journal: &mut scanned, key, length }.scan(&header[..8])?;
         Ok(scanned)
     }
 
@@ -647,18 +638,7 @@ impl JournalFile {
                 content.references += 1;
             }
         }
-        self.requests.insert(
-            entry,
-            StoredRequest {
-                span,
-                chunks,
-                sent: None,
-                earlier: Attempts::default(),
-                acknowledged: None,
-                in_place: false,
-                is_refused: false,
-            },
-        );
+        self.requests.insert(entry, StoredRequest { span, chunks, ..StoredRequest::default() });
     }
 
     /// A record's entry, `sent` field and raw part; `None` if it is damaged.

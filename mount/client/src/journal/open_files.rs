@@ -4,9 +4,9 @@
 //! inode number, little-endian. A free slot holds 0, and two more values stand for files whose numbers are unknown.
 
 use super::{SUFFIX, has_tag};
+use kfs_base::mutex::lock;
 use proto::Ino;
 use proto::message::FeedRequest;
-use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};

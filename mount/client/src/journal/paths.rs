@@ -2,9 +2,9 @@
 //!
 //! Unlike the metadata cache, this needs no lease and outlives a file's deletion. No filesystem result comes from it.
 
-use proto::bytes_lru::BytesLru;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use proto::message::{FileKind, Op};
-use proto::mutex::lock;
 use proto::{Ino, Name};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;

@@ -8,8 +8,8 @@
 
 use super::table::Leases;
 use foldhash::{HashMap, HashSet};
+use kfs_base::mutex::lock;
 use proto::message::Lease;
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
 use std::sync::{Mutex, MutexGuard};

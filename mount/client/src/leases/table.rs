@@ -7,10 +7,10 @@
 //! * All leases expire [`LEASE_MS`] after the last acknowledged record was sent.
 
 use foldhash::HashMap;
+use kfs_base::mutex::lock;
 use lru::LruCache;
 use proto::Position;
 use proto::message::Lease;
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};

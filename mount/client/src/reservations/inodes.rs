@@ -2,10 +2,10 @@
 //!
 //! The numbers outlive the session but not the epoch, because the log may have lost their allocation.
 
-use crate::session::Session;
+use crate::session::{Request, Session};
 use crate::types::Reply;
+use kfs_base::mutex::lock;
 use proto::message::{Outcome, SessionOp};
-use proto::mutex::lock;
 use proto::{Epoch, Ino, task};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -77,7 +77,7 @@ impl InodePool {
     }
 
     async fn refill(self: Arc<Self>) {
-        let reply = self.session.submit_uncounted(SessionOp::Inodes { count: BATCH_INODES }).await;
+        let reply = self.session.submit(Request::internal(SessionOp::Inodes { count: BATCH_INODES })).await;
         let mut inodes = lock(&self.inodes);
         inodes.is_refilling = false;
         if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = reply {

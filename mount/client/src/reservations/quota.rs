@@ -6,12 +6,12 @@
 //! A ledger stays locked until the request that changes it is submitted, so the server sees the changes in its order.
 
 use super::ledger::{Ledger, ReserveRequest};
-use crate::session::{QuotaListener, Session, Submitted};
-use crate::types::{CallError, Reply, RequestOptions};
-use bytes::Bytes;
+use crate::session::{QuotaListener, Request, Session};
+use crate::types::reply::Reserved;
+use crate::types::{CallError, Reply, WaitLimit};
+use kfs_base::mutex::lock;
 use proto::clock::monotonic_ms;
-use proto::message::{Op, Outcome, PerResource, Resource, SessionOp};
-use proto::mutex::lock;
+use proto::message::{PerResource, Resource, SessionOp};
 use proto::task;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -38,16 +38,47 @@ struct ResourceState {
     changes: watch::Sender<()>,
 }
 
-/// The result of [`Quota::reserve`].
-pub struct Reserved {
-    /// At most the requested amount.
-    pub taken: u64,
-    /// Whether more of the quota may become available.
-    pub more: bool,
+/// Quota that is reserved for a write or a new inode. Dropping it frees the amount.
+pub struct Reservation {
+    quota: Arc<Quota>,
+    of: Resource,
+    amount: u64,
+}
+
+impl Reservation {
+    pub fn amount(&self) -> usize {
+        self.amount as usize
+    }
+
+    /// Leaves the amount reserved for a later [`Quota::spending`].
+    pub fn keep(mut self) {
+        self.amount = 0;
+    }
+
+    /// Spends the amount on the request that `submit` submits.
+    pub fn spend<T>(mut self, submit: impl FnOnce() -> T) -> T {
+        self.quota.spending((self.of, std::mem::take(&mut self.amount)), submit)
+    }
+
+    /// [`Reservation::spend`], but frees the amount if `submit` submits nothing.
+    pub fn spend_if<T>(mut self, submit: impl FnOnce() -> Option<T>) -> Option<T> {
+        let mut ledger = self.quota.ledger(self.of);
+        let submitted = submit()?;
+        self.quota.spend(&mut ledger, self.of, std::mem::take(&mut self.amount));
+        Some(submitted)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.amount > 0 {
+            self.quota.put_back(self.of, self.amount);
+        }
+    }
 }
 
 impl Quota {
-    pub fn new(session: Arc<Session>) -> Arc<Quota> {
+    pub(crate) fn new(session: Arc<Session>) -> Arc<Quota> {
         let state = |of| ResourceState {
             ledger: Ledger::new(of).into(),
             requesting: Default::default(),
@@ -63,16 +94,63 @@ impl Quota {
         lock(&self.resources[of].ledger)
     }
 
-    pub fn try_take(&self, of: Resource, amount: u64) -> bool {
-        self.ledger(of).take(amount)
+    /// Whether the resource has a quota.
+    pub fn is_limited(&self, of: Resource) -> bool {
+        self.ledger(of).is_limited()
     }
 
-    pub fn put_back(&self, of: Resource, amount: u64) {
+    /// Takes `amount` from the session's reservation without a round trip. Always succeeds without a quota.
+    pub fn take_room(self: &Arc<Self>, of: Resource, amount: usize) -> Option<Reservation> {
+        let amount = amount as u64;
+        self.ledger(of).take(amount).then(|| Reservation { quota: Arc::clone(self), of, amount })
+    }
+
+    /// Reserves `amount` on the server, or with `part` as much as is left. Returns `None` if the quota is used up, and
+    /// whether more may become available.
+    pub async fn ask_for_room(
+        self: &Arc<Self>,
+        of: Resource,
+        amount: usize,
+        part: bool,
+        wait_limit: &WaitLimit,
+    ) -> Result<(Option<Reservation>, bool), CallError> {
+        let reserved = wait_limit.wait_while(self.reserve(of, amount as u64, part), self.session.progress()).await??;
+        let reservation =
+            (reserved.amount > 0).then(|| Reservation { quota: Arc::clone(self), of, amount: reserved.amount });
+        Ok((reservation, reserved.more))
+    }
+
+    /// Frees the reservation of content that is not written after all, or that needs no additional space.
+    pub fn return_room(&self, bytes: usize) {
+        if bytes > 0 {
+            self.put_back(Resource::Bytes, bytes as u64);
+        }
+    }
+
+    /// Under a quota, releases deleted files and unused reservations before any later request.
+    pub fn free_unused(&self) {
+        for of in Resource::ALL.into_iter().filter(|of| self.is_limited(*of)) {
+            self.session.release_now();
+            self.return_unused(of);
+        }
+    }
+
+    /// [`Quota::free_unused`], but keeps what [`super::Spares::keep_spare`] reserves.
+    pub fn free_surplus(&self) {
+        for of in Resource::ALL.into_iter().filter(|of| self.is_limited(*of)) {
+            self.session.release_now();
+            let mut ledger = self.ledger(of);
+            let keep = ledger.return_surplus();
+            self.report_kept(of, keep);
+        }
+    }
+
+    fn put_back(&self, of: Resource, amount: u64) {
         self.ledger(of).put_back(amount);
     }
 
     /// Keeps `amount` reserved from now on, as far as the server grants it.
-    pub fn keep_allowance(self: &Arc<Self>, of: Resource, amount: u64) {
+    pub(super) fn keep_allowance(self: &Arc<Self>, of: Resource, amount: u64) {
         let had_none = std::mem::replace(&mut self.ledger(of).allowance, amount) == 0;
         if had_none && amount > 0 {
             task::spawn(refill_allowance(Arc::downgrade(self), of, self.resources[of].changes.subscribe()));
@@ -81,30 +159,23 @@ impl Quota {
     }
 
     /// Whether the quota has room for the whole allowance.
-    pub fn has_allowance(&self, of: Resource) -> bool {
+    pub(super) fn has_allowance(&self, of: Resource) -> bool {
         let ledger = self.ledger(of);
         !ledger.is_limited() || ledger.allowance > 0 && !ledger.is_short()
     }
 
     /// Whether `amount` is reserved and unused.
-    pub fn has_spare(&self, of: Resource, amount: u64) -> bool {
+    pub(super) fn has_spare(&self, of: Resource, amount: u64) -> bool {
         self.ledger(of).has_free(amount)
     }
 
     /// Makes [`Quota::has_spare`] hold, as far as the server grants it.
-    pub async fn reserve_spare(self: &Arc<Self>, of: Resource, amount: u64) {
+    pub(super) async fn reserve_spare(self: &Arc<Self>, of: Resource, amount: u64) {
         if !self.has_spare(of, amount)
-            && let Ok(Reserved { taken, .. }) = self.reserve(of, amount, true).await
+            && let Ok(Reserved { amount: taken, .. }) = self.reserve(of, amount, true).await
         {
             self.put_back(of, taken);
         }
-    }
-
-    /// Returns the unused reservation, except the allowance.
-    pub fn return_surplus(&self, of: Resource) {
-        let mut ledger = self.ledger(of);
-        let keep = ledger.return_surplus();
-        self.report_kept(of, keep);
     }
 
     /// Submits a request that has taken `amount` from the reservation.
@@ -121,19 +192,8 @@ impl Quota {
         }
     }
 
-    /// [`Quota::spending`], but only if the request can complete locally. Otherwise the amount stays taken.
-    pub fn submit_local_reserved(
-        &self,
-        options: RequestOptions,
-        op: Op,
-        (of, amount): (Resource, u64),
-    ) -> Option<Submitted> {
-        let mut ledger = self.ledger(of);
-        self.session.submit_local(op, options, true).inspect(|_| self.spend(&mut ledger, of, amount))
-    }
-
     /// Reserves `amount`, or with `part` what is left. If the caller gives up, the amount is freed.
-    pub async fn reserve(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
+    async fn reserve(self: &Arc<Self>, of: Resource, amount: u64, part: bool) -> Result<Reserved, CallError> {
         let (quota, (mut sender, receiver)) = (Arc::clone(self), oneshot::channel());
         task::spawn(async move {
             // In an outage, one task waits for the reply. The tasks of callers that give up must not pile up behind it.
@@ -142,7 +202,7 @@ impl Quota {
                 () = sender.closed() => return,
             };
             let result = quota.request(of, amount, part).await;
-            if let Err(Ok(Reserved { taken, .. })) = sender.send(result) {
+            if let Err(Ok(Reserved { amount: taken, .. })) = sender.send(result) {
                 quota.put_back(of, taken);
             }
         });
@@ -156,17 +216,14 @@ impl Quota {
         let submitted = {
             let mut ledger = self.ledger(of);
             if ledger.take(amount) {
-                return Ok(Reserved { taken: amount, more: false });
+                return Ok(Reserved { amount, more: false });
             }
             let ReserveRequest { keep, need, extra } = ledger.begin_request(amount);
-            self.session.submit_now(Op::Session(SessionOp::Reserve { of, keep, need, extra, part }), Bytes::new())
+            self.session.submit(SessionOp::Reserve { of, keep, need, extra, part }.into())
         };
         self.session.caller_waits();
-        let reply = submitted.await;
-        let (granted, more) = match &reply {
-            Ok(Reply { outcome: Outcome::Reserved { amount, more }, .. }) => (*amount, *more),
-            _ => (0, false),
-        };
+        let reply = submitted.await.and_then(Reply::typed::<Reserved>);
+        let (granted, more) = reply.as_ref().map_or((0, false), |reply| (reply.outcome.amount, reply.outcome.more));
         let taken = {
             let mut ledger = self.ledger(of);
             let (taken, keep) = ledger.finish_request(amount, granted, part || !more);
@@ -175,13 +232,7 @@ impl Quota {
         };
         self.resources[of].changes.send_replace(());
         self.return_when_idle(of);
-        match reply {
-            Ok(Reply { outcome: Outcome::Reserved { .. }, .. }) => Ok(Reserved { taken, more }),
-            other => {
-                self.put_back(of, taken);
-                Err(other.err().unwrap_or(CallError::WrongAnswer { op: "reserve" }))
-            }
-        }
+        reply.map(|_| Reserved { amount: taken, more }).inspect_err(|_| self.put_back(of, taken))
     }
 
     fn refill_soon(&self, of: Resource) {
@@ -195,12 +246,9 @@ impl Quota {
         let submitted = {
             let mut ledger = self.ledger(of);
             let ReserveRequest { keep, need, extra } = ledger.begin_refill();
-            self.session.submit_uncounted(SessionOp::Reserve { of, keep, need, extra, part: false })
+            self.session.submit(Request::internal(SessionOp::Reserve { of, keep, need, extra, part: false }))
         };
-        let granted = match submitted.await {
-            Ok(Reply { outcome: Outcome::Reserved { amount, .. }, .. }) => amount,
-            _ => 0,
-        };
+        let granted = submitted.await.and_then(Reply::typed::<Reserved>).map_or(0, |reply| reply.outcome.amount);
         let mut ledger = self.ledger(of);
         let (_, keep) = ledger.finish_request(0, granted, true);
         self.report_kept(of, keep);
@@ -262,7 +310,7 @@ async fn refill_allowance(weak: Weak<Quota>, of: Resource, mut changes: watch::R
 
 impl QuotaListener for Quota {
     fn is_limited(&self, of: Resource) -> bool {
-        self.ledger(of).is_limited()
+        Quota::is_limited(self, of)
     }
 
     fn on_quota_set(&self, of: Resource) {

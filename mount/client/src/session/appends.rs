@@ -99,7 +99,7 @@ impl Appends {
 
     /// Polls sooner while sending waits for an acknowledgement.
     fn hurry_if_full(&mut self, client: &ClientContext, core: &Core<Caller>, now_ms: u64) {
-        if !core.has_capacity() && !self.records.is_empty() {
+        if !core.status().has_capacity() && !self.records.is_empty() {
             client.config.log.hurry(Topic::Requests);
             self.hurry(now_ms);
         }

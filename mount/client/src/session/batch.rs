@@ -2,14 +2,12 @@
 //!
 //! On an idle connection, a request waits only for the callers that are ready to run.
 
-use super::Session;
 use super::waiter::{Caller, Submitted};
+use super::{Request, Session};
 use crate::core::{Entry, Waiter};
-use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::clock::monotonic_ms;
-use proto::message::{Extension, Op};
-use proto::mutex::lock;
-use std::sync::atomic::Ordering;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -23,7 +21,10 @@ const LINGER: Duration = Duration::from_millis(5);
 type Batched = (Entry<Caller>, oneshot::Sender<u64>);
 
 #[derive(Default)]
-pub(super) struct Batch {
+pub(super) struct Batcher(Mutex<Batch>);
+
+#[derive(Default)]
+struct Batch {
     number: u64,
     entries: Vec<Batched>,
 }
@@ -38,16 +39,16 @@ impl Batch {
     }
 }
 
-impl Session {
+impl Batcher {
     /// Adds a request to the batch, and returns once it is submitted. Each caller can send the batch, so cancelling one
     /// caller delays no other.
-    pub async fn submit_batched(&self, op: Op, extension: Option<Extension>, payload: Bytes) -> Submitted {
-        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
-        let (caller, mut submitted) = Submitted::new(&op);
+    pub async fn submit(&self, session: &Session, request: Request) -> Submitted {
+        let (caller, mut submitted) = session.begin(&request);
+        let Request { op, payload, extension, .. } = request;
         let (order_sender, order) = oneshot::channel();
-        let (waiter, extension, time) = (Some(caller), extension.map(Box::new), self.context.now());
+        let (waiter, time) = (Some(caller), session.context.now());
         let (number, is_full) = {
-            let mut batch = lock(&self.batch);
+            let mut batch = lock(&self.0);
             batch.entries.push((
                 Entry { waiter, extension, payload, time, ..Entry::internal(op, monotonic_ms()) },
                 order_sender,
@@ -56,39 +57,22 @@ impl Session {
         };
         if !is_full {
             tokio::task::yield_now().await;
-            let is_unsent = lock(&self.batch).number == number;
-            if is_unsent && self.inspect(|core| core.pending().nth(BUSY_REQUESTS).is_some()) {
+            let is_unsent = lock(&self.0).number == number;
+            if is_unsent && session.inspect(|core| core.status().pending().nth(BUSY_REQUESTS).is_some()) {
                 tokio::time::sleep(LINGER).await;
             }
         }
-        self.send_batch(number);
+        self.send(session, number);
         // Another thread may still be sending the batch.
         submitted.order = order.await.unwrap_or_default();
         submitted
     }
 
-    /// Submits one caller's requests as a batch of their own.
-    pub fn submit_all_extended(&self, requests: Vec<(Op, Extension)>) -> Vec<Submitted> {
-        self.context.counters.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);
-        let time = self.context.now();
-        self.run_step(|state, now_ms, actions| {
-            let seen = state.core.position().seen;
-            let submit = |(op, extension)| {
-                let (caller, mut submitted) = Submitted::new(&op);
-                let (waiter, extension) = (Some(caller), Some(Box::new(extension)));
-                let entry = Entry { waiter, extension, time, seen, ..Entry::internal(op, now_ms) };
-                submitted.order = state.core.submit(now_ms, entry, actions);
-                submitted
-            };
-            requests.into_iter().map(submit).collect()
-        })
-    }
-
-    fn send_batch(&self, number: u64) {
-        let Some(mut entries) = lock(&self.batch).take(number) else { return };
+    fn send(&self, session: &Session, number: u64) {
+        let Some(mut entries) = lock(&self.0).take(number) else { return };
         entries.retain(|(entry, _)| !entry.waiter.as_ref().is_some_and(Waiter::is_gone));
-        self.run_step(|state, now_ms, actions| {
-            let seen = state.core.position().seen;
+        session.run_step(|state, now_ms, actions| {
+            let seen = state.core.status().position().seen;
             for (entry, order_sender) in entries {
                 let _ = order_sender.send(state.core.submit(now_ms, Entry { seen, ..entry }, actions));
             }

@@ -5,8 +5,8 @@
 use super::waiter::Caller;
 use crate::auth::ContentKeys;
 use crate::types::{CallError, Reply};
+use kfs_base::mutex::lock;
 use proto::message::{Listing, Outcome};
-use proto::mutex::lock;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 

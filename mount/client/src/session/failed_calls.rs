@@ -2,8 +2,8 @@
 //!
 //! A home and its shares have one list, which therefore outlasts the session of an idle share.
 
+use kfs_base::mutex::lock;
 use proto::NamespaceId;
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 

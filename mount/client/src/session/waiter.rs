@@ -12,7 +12,7 @@ pub struct Caller {
     pub(super) result: oneshot::Sender<Result<Reply, CallError>>,
     /// Taken when the server queues the request.
     queued: Option<oneshot::Sender<(SessionId, RequestNo)>>,
-    _timer: proto::metrics::Timer,
+    _timer: kfs_base::metrics::Timer,
 }
 
 impl Waiter for Caller {

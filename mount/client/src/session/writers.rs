@@ -3,9 +3,9 @@
 use super::waiter::Caller;
 use crate::core::Entry;
 use crate::journal::OpenSlot;
+use kfs_base::mutex::lock;
 use proto::Ino;
 use proto::message::{Extension, Lease, Notification, Preflight, Relocate};
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 

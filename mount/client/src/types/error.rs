@@ -23,6 +23,13 @@ pub enum ConnectError {
         waited.as_secs()
     )]
     NoServer { brokers: String, prefix: String, waited: Duration },
+    #[error(
+        "the cluster is too old for this kfs, which needs machine version {needed}; upgrade the servers first, and run \
+         them without --machine-version (`kfs-server status` shows their versions)"
+    )]
+    OldServers { needed: u32 },
+    #[error("the servers no longer support this release of kfs; upgrade kfs on this machine")]
+    OldClient,
     #[error("invalid reply from the server ({reason}); check that the server and client versions are compatible")]
     Protocol { reason: String },
     #[error("cannot use the keys of {user}: {reason}")]
@@ -81,43 +88,24 @@ impl CallError {
     }
 }
 
-/// Why an extended request failed.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum ExtensionError {
-    #[error(
-        "the cluster does not support this request, which needs a later machine version; upgrade all servers and run \
-         them without --machine-version (`kfs-server status` shows their versions)"
-    )]
-    Unsupported,
-    #[error(transparent)]
-    Call(CallError),
-}
-
-impl From<CallError> for ExtensionError {
-    fn from(error: CallError) -> ExtensionError {
-        match error.refusal() {
-            Some(Refusal::NotUnderstood) => ExtensionError::Unsupported,
-            _ => ExtensionError::Call(error),
-        }
-    }
-}
-
 /// Why a request about credentials or shares failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AccountError {
     #[error(transparent)]
     Refused(#[from] AccountRefusal),
     #[error(transparent)]
-    Request(#[from] ExtensionError),
+    Request(#[from] CallError),
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("{0}")]
     Keys(String),
+    /// The text is from [`crate::suspension`].
+    #[error("{0}")]
+    Suspended(String),
 }
 
 impl AccountError {
-    pub(crate) const UNEXPECTED: AccountError =
-        AccountError::Request(ExtensionError::Call(CallError::WrongAnswer { op: "account request" }));
+    pub(crate) const UNEXPECTED: AccountError = AccountError::Request(CallError::WrongAnswer { op: "account request" });
 
     pub fn refusal(&self) -> Option<AccountRefusal> {
         match self {
@@ -128,11 +116,7 @@ impl AccountError {
 
     /// The caller's own credential is no longer valid.
     pub fn is_revoked(&self) -> bool {
-        matches!(
-            self,
-            AccountError::Refused(AccountRefusal::Revoked)
-                | AccountError::Request(ExtensionError::Call(CallError::ShutOut))
-        )
+        matches!(self, AccountError::Refused(AccountRefusal::Revoked) | AccountError::Request(CallError::ShutOut))
     }
 
     pub(crate) fn keys(error: impl ToString) -> AccountError {

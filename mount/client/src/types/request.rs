@@ -43,9 +43,9 @@ pub struct SessionPosition {
     pub seen: Option<Position>,
 }
 
-/// The reply to a successful request.
+/// The reply to a successful request. [`Reply::typed`] gives its outcome the type that belongs to the request.
 #[derive(Clone, Debug)]
-pub struct Reply {
+pub struct Reply<T = Outcome> {
     /// The log position whose state the reply shows.
     pub at: Position,
     /// The request's [order](crate::Submitted::order). The reply reflects all earlier requests and no later ones.
@@ -54,7 +54,7 @@ pub struct Reply {
     pub stands: Option<Position>,
     /// The session that any resulting session state, such as a lock, belongs to.
     pub session: Option<SessionId>,
-    pub outcome: Outcome,
+    pub outcome: T,
     /// The raw bytes that follow the reply.
     pub payload: Bytes,
     /// The leases under which the reply may be cached.

@@ -6,7 +6,7 @@ use kfs_cluster::LyingServer;
 use proto::NamespaceId;
 use proto::keys::{NamespaceKey, PublicKey, ShareSecret};
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::{LoginDone, OwnerKeys, Role, ShareInfo, ShareTransfer, TransferProof, UserKey};
+use proto::message::{HandoverProof, LoginDone, OwnerKeys, Role, ShareHandover, ShareInfo, UserKey};
 use std::fs;
 use std::sync::LazyLock;
 
@@ -55,13 +55,13 @@ impl Fixture {
     async fn team(&self) -> (Client, Client, NamespaceId) {
         let anna = connect_pinning(self.cluster.journaled("anna")).await.unwrap();
         let bob = self.login("bob", "laptop", None).await.unwrap();
-        let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
-        anna.grant_share(share, &bob.own_key(), Role::Writer).await.unwrap();
+        let share = anna.account().create_share(&name("team"), anna.root()).await.unwrap().namespace;
+        anna.account().grant_share(share, &bob.account().own_key(), Role::Writer).await.unwrap();
         (anna, bob, share)
     }
 
     fn known_keys(&self, machine: &str, of: &Client) -> PathBuf {
-        self.cluster.dir.path().join(machine).join("known-keys").join(of.own_key().fingerprint())
+        self.cluster.dir.path().join(machine).join("known-keys").join(of.account().own_key().fingerprint())
     }
 
     /// Pins a user's key in the format of `kfs share` 0.1.2.
@@ -89,7 +89,7 @@ fn replace_home_key(done: &mut LoginDone) {
 
 fn forged_keys(share: &ShareInfo, to: &UserKey) -> OwnerKeys {
     let secret = ShareSecret::derive(&SERVERS_KEY, share.namespace, &share.salt);
-    ShareTransfer::new(&secret, share, to, None).unwrap().to
+    ShareHandover::new(&secret, share, to, None).unwrap().to
 }
 
 fn forge_transfer(share: &mut ShareInfo, to: &UserKey) {
@@ -101,8 +101,8 @@ fn forge_proof(share: &mut ShareInfo, to: &UserKey, giver: Option<&str>) {
     forge_transfer(share, to);
     let (secret, pair) = (ShareSecret::derive(&SERVERS_KEY, share.namespace, &share.salt), KeyPair::generate());
     let proof = match giver.map(|name| UserKey::new(user(name), share.origin.namespace(), pair.public())) {
-        Some(giver) => TransferProof::by_giver(share, &secret, giver, &pair, to).unwrap(),
-        None => TransferProof::by_administrator(share, &secret, &SERVERS_KEY),
+        Some(giver) => HandoverProof::by_giver(share, &secret, giver, &pair, to).unwrap(),
+        None => HandoverProof::by_administrator(share, &secret, &SERVERS_KEY),
     };
     share.owner_keys.as_mut().unwrap().proof = Some(proof);
 }
@@ -127,7 +127,7 @@ async fn assert_stays_closed(client: &Client, share: NamespaceId) {
 }
 
 async fn role(client: &Client) -> Role {
-    client.shares().await.unwrap()[0].role.unwrap()
+    client.account().shares().await.unwrap()[0].role.unwrap()
 }
 
 #[kfs_macros::simulated_test]
@@ -145,9 +145,9 @@ async fn a_new_machine_verifies_the_home_key_with_any_new_credential() {
     fixture.double.alter_logins(replace_home_key);
     fixture.assert_refused("new", None).await;
 
-    anna.add_device(&phone).await.unwrap();
+    anna.account().add_device(&phone).await.unwrap();
     fixture.assert_refused("new", Some(&Secret::Device(phone))).await;
-    anna.change_password(PASSWORD).await.unwrap();
+    anna.account().change_password(PASSWORD).await.unwrap();
     fixture.assert_refused("new", None).await;
     let value = anna.keys().seal_value(ValuePurpose::Xattr, b"text");
     anna.close().await;
@@ -191,20 +191,20 @@ async fn an_older_credential_pins_the_home_key_at_its_first_login() {
 async fn a_creator_uses_only_the_derived_secret() {
     let fixture = Fixture::new(&["anna"]).await;
     let anna = fixture.login("anna", "laptop", None).await.unwrap();
-    let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
+    let share = anna.account().create_share(&name("team"), anna.root()).await.unwrap().namespace;
     anna.open_share(share, None).await.unwrap().close().await;
     for forge in [forge_transfer, forge_membership, forge_origin] {
-        let key = anna.own_key();
+        let key = anna.account().own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         let new = fixture.login("anna", "new", None).await.unwrap();
-        assert_eq!(new.shares().await.unwrap().len(), 1);
+        assert_eq!(new.account().shares().await.unwrap().len(), 1);
         assert_stays_closed(&new, share).await;
-        assert!(new.rekey_share(share, 2).await.is_err());
+        assert!(new.account().rekey_share(share, 2).await.is_err());
     }
-    let key = anna.own_key();
+    let key = anna.account().own_key();
     fixture.double.alter_shares(move |share| forge_creator(share, &key));
     assert_stays_closed(&anna, share).await;
-    assert!(anna.create_share(&name("second"), anna.root()).await.is_err());
+    assert!(anna.account().create_share(&name("second"), anna.root()).await.is_err());
     fixture.server.stop().await.unwrap();
 }
 
@@ -212,9 +212,9 @@ async fn a_creator_uses_only_the_derived_secret() {
 async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (anna, bob, share) = fixture.team().await;
-    fixture.pin("laptop", &bob, &anna.own_key());
+    fixture.pin("laptop", &bob, &anna.account().own_key());
     assert_eq!(role(&bob).await, Role::Writer);
-    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    anna.account().transfer_share(share, &bob.account().own_key()).await.unwrap();
 
     let keep_proof: Forgery = |share, to| {
         let secret = forged_keys(share, to).secret;
@@ -224,25 +224,25 @@ async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned()
     let as_stranger: Forgery = |share, to| forge_proof(share, to, Some("stranger"));
     let as_administrator: Forgery = |share, to| forge_proof(share, to, None);
     for forge in [keep_proof, as_administrator] {
-        let key = bob.own_key();
+        let key = bob.account().own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         assert_stays_closed(&bob, share).await;
-        assert!(bob.rekey_share(share, 2).await.is_err());
+        assert!(bob.account().rekey_share(share, 2).await.is_err());
     }
     for forge in [forge_transfer, as_giver, as_stranger] {
-        let key = bob.own_key();
+        let key = bob.account().own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         assert_eq!(role(&bob).await, Role::Writer, "took the server's secret");
-        assert!(bob.rekey_share(share, 2).await.is_err());
+        assert!(bob.account().rekey_share(share, 2).await.is_err());
     }
     fixture.double.alter_shares(|_| ());
     assert_eq!(role(&bob).await, Role::Owner);
-    bob.rekey_share(share, 2).await.unwrap();
+    bob.account().rekey_share(share, 2).await.unwrap();
     anna.open_share(share, None).await.unwrap().close().await;
 
     let bob = fixture.login("bob", "laptop", None).await.unwrap();
     for forge in [forge_transfer, forge_membership, as_stranger] {
-        let key = bob.own_key();
+        let key = bob.account().own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         assert_stays_closed(&bob, share).await;
     }
@@ -253,13 +253,13 @@ async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned()
 async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (anna, bob, share) = fixture.team().await;
-    fixture.pin("laptop", &bob, &anna.own_key());
-    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    fixture.pin("laptop", &bob, &anna.account().own_key());
+    anna.account().transfer_share(share, &bob.account().own_key()).await.unwrap();
     fixture.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
     assert_eq!(role(&bob).await, Role::Owner);
-    bob.rekey_share(share, 2).await.unwrap();
+    bob.account().rekey_share(share, 2).await.unwrap();
 
-    let key = bob.own_key();
+    let key = bob.account().own_key();
     fixture.double.alter_shares(move |share| forge_transfer(share, &key));
     assert_stays_closed(&bob, share).await;
     fixture.server.stop().await.unwrap();
@@ -275,13 +275,13 @@ async fn a_member_keeps_the_key_of_the_first_opening() {
         for client in [&bob, &stateless] {
             client.open_share(share, None).await.unwrap().close().await;
         }
-        anna.rekey_share(share, generation).await.unwrap();
+        anna.account().rekey_share(share, generation).await.unwrap();
     }
 
     let restarted = fixture.login("bob", "laptop", None).await.unwrap();
     let as_stranger: Forgery = |share, to| forge_proof(share, to, Some("stranger"));
     for forge in [forge_membership, forge_transfer, as_stranger] {
-        let key = bob.own_key();
+        let key = bob.account().own_key();
         fixture.double.alter_shares(move |share| forge(share, &key));
         for client in [&bob, &stateless, &restarted] {
             assert_stays_closed(client, share).await;
@@ -294,14 +294,14 @@ async fn a_member_keeps_the_key_of_the_first_opening() {
 async fn an_owners_role_without_keys_does_not_skip_the_pin() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (anna, bob, share) = fixture.team().await;
-    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    anna.account().transfer_share(share, &bob.account().own_key()).await.unwrap();
     assert_eq!(role(&bob).await, Role::Owner);
 
     fixture.double.alter_shares(|share| (share.role, share.owner_keys) = (Some(Role::Owner), None));
     for machine in ["laptop", "new"] {
         let bob = fixture.login("bob", machine, None).await.unwrap();
         assert_stays_closed(&bob, share).await;
-        assert!(bob.rekey_share(share, 2).await.is_err());
+        assert!(bob.account().rekey_share(share, 2).await.is_err());
     }
     fixture.server.stop().await.unwrap();
 }
@@ -310,7 +310,7 @@ async fn an_owners_role_without_keys_does_not_skip_the_pin() {
 async fn a_share_with_a_false_proof_stays_closed() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (_anna, bob, share) = fixture.team().await;
-    let key = bob.own_key();
+    let key = bob.account().own_key();
     fixture.double.alter_shares(move |share| forge_proof(share, &key, None));
     assert_stays_closed(&bob, share).await;
     fixture.double.alter_shares(|_| ());
@@ -329,11 +329,11 @@ async fn swap_shares(fixture: &Fixture, team: &ShareInfo) -> Client {
 async fn an_own_share_does_not_take_the_key_of_another() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (anna, bob) = (fixture.login("anna", "laptop", None).await.unwrap(), fixture.login("bob", "pc", None).await);
-    let team = anna.create_share(&name("team"), anna.root()).await.unwrap();
-    anna.create_share(&name("secret"), anna.root()).await.unwrap();
+    let team = anna.account().create_share(&name("team"), anna.root()).await.unwrap();
+    anna.account().create_share(&name("secret"), anna.root()).await.unwrap();
     let anna = swap_shares(&fixture, &team).await;
     assert_stays_closed(&anna, team.namespace).await;
-    let granted = anna.grant_share(team.namespace, &bob.unwrap().own_key(), Role::Reader).await;
+    let granted = anna.account().grant_share(team.namespace, &bob.unwrap().account().own_key(), Role::Reader).await;
     assert!(matches!(granted, Err(AccountError::Keys(_))), "{granted:?}");
     fixture.server.stop().await.unwrap();
 }
@@ -342,8 +342,8 @@ async fn an_own_share_does_not_take_the_key_of_another() {
 async fn a_new_share_does_not_take_the_key_of_another() {
     let fixture = Fixture::new(&["anna"]).await;
     let anna = fixture.login("anna", "laptop", None).await.unwrap();
-    let team = anna.create_share(&name("team"), anna.root()).await.unwrap();
-    let created = swap_shares(&fixture, &team).await.create_share(&name("secret"), anna.root()).await;
+    let team = anna.account().create_share(&name("team"), anna.root()).await.unwrap();
+    let created = swap_shares(&fixture, &team).await.account().create_share(&name("secret"), anna.root()).await;
     assert!(matches!(created, Err(AccountError::Keys(_))), "{created:?}");
     fixture.server.stop().await.unwrap();
 }
@@ -352,10 +352,10 @@ async fn a_new_share_does_not_take_the_key_of_another() {
 async fn a_pinned_member_needs_no_proof_to_become_the_owner() {
     let fixture = Fixture::new(&["anna", "bob"]).await;
     let (anna, bob, share) = fixture.team().await;
-    fixture.pin("laptop", &bob, &anna.own_key());
+    fixture.pin("laptop", &bob, &anna.account().own_key());
     assert_eq!(role(&bob).await, Role::Writer);
     bob.open_share(share, None).await.unwrap().close().await;
-    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    anna.account().transfer_share(share, &bob.account().own_key()).await.unwrap();
     fixture.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
     assert_eq!(role(&bob).await, Role::Owner);
     fixture.server.stop().await.unwrap();
@@ -365,23 +365,23 @@ async fn a_pinned_member_needs_no_proof_to_become_the_owner() {
 async fn pins_survive_password_resets_and_stay_with_their_user() {
     let fixture = Fixture::new(&["anna", "bob", "carl"]).await;
     let (anna, bob, share) = fixture.team().await;
-    fixture.pin("laptop", &bob, &anna.own_key());
+    fixture.pin("laptop", &bob, &anna.account().own_key());
     bob.open_share(share, None).await.unwrap().close().await;
     bob.close().await;
     let pin_of_anna = |client: &Client| {
-        let pins = kfs_client::KnownKeys::new(&fixture.cluster.dir.path().join("laptop"), &client.own_key());
+        let pins = kfs_client::KnownKeys::new(&fixture.cluster.dir.path().join("laptop"), &client.account().own_key());
         pins.read(kfs_client::Subject::User(&user("anna"))).unwrap()
     };
     for _ in 0..2 {
         fixture.cluster.set_password("bob").await;
         let bob = fixture.login("bob", "laptop", None).await.unwrap();
-        let key = bob.own_key();
-        anna.grant_share(share, &key, Role::Writer).await.unwrap();
+        let key = bob.account().own_key();
+        anna.account().grant_share(share, &key, Role::Writer).await.unwrap();
         fixture.double.alter_shares(move |share| forge_membership(share, &key));
         assert_stays_closed(&bob, share).await;
         fixture.double.alter_shares(|_| ());
         bob.open_share(share, None).await.unwrap().close().await;
-        assert_eq!(pin_of_anna(&bob), Some(anna.own_key().fingerprint()));
+        assert_eq!(pin_of_anna(&bob), Some(anna.account().own_key().fingerprint()));
         bob.close().await;
     }
     assert_eq!(pin_of_anna(&fixture.login("carl", "laptop", None).await.unwrap()), None);

@@ -3,11 +3,12 @@
 
 mod content;
 mod keys;
+mod versions;
 
 use bytes::Bytes;
 use kfs_client::{
-    CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, LeaseGeneration, Reply, RequestOptions,
-    Secret, SessionPosition, UsedDelegations, WaitLimit,
+    CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, LeaseGeneration, Reply, Request,
+    RequestOptions, Secret, SessionPosition, UsedDelegations, WaitLimit,
 };
 use kfs_cluster::{PASSWORD, TestCluster, user};
 use proto::chunk::ValuePurpose;
@@ -21,7 +22,7 @@ use proto::message::{
 };
 use proto::{Ino, Name};
 use server::admin::users::UserSpec;
-use server::data;
+use server::storage::data;
 use server::testing::{self, TestServer};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -68,7 +69,7 @@ fn attr(reply: &Reply) -> &proto::message::Attr {
 }
 
 async fn call(client: &Client, op: Op) -> Result<Reply, CallError> {
-    client.call(op, Bytes::new(), &client.patience()).await
+    client.requests().call(op, &client.patience()).await
 }
 
 async fn make_file(client: &Client, of: &str) -> Ino {
@@ -78,7 +79,7 @@ async fn make_file(client: &Client, of: &str) -> Ino {
 /// Uploads `content` as a chunk. Returns the write that puts it at the file's start.
 async fn chunk_write(client: &Client, ino: Ino, content: &[u8]) -> Op {
     let sealed = client.keys().seal_content(content).expect("seals");
-    let chunk = client.upload_chunk(&sealed, &client.patience()).await.expect("uploads");
+    let chunk = client.content().upload_chunk(&sealed, &client.patience()).await.expect("uploads");
     let piece =
         Piece { offset: 0, len: content.len() as u32, source: Source::Chunk(chunk), chunk_from: 0, key: sealed.key };
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })
@@ -91,7 +92,7 @@ async fn read(client: &Client, ino: Ino) -> Vec<u8> {
     let extent = &extents[0];
     let sealed = match extent.inline {
         Some((from, len)) => reply.payload.slice(from as usize..(from + len) as usize),
-        None => client.download(&extent.chunk, Some(0), &client.patience()).await.expect("downloads"),
+        None => client.content().download(&extent.chunk, Some(0), &client.patience()).await.expect("downloads"),
     };
     client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed).expect("opens").to_vec()
 }
@@ -165,7 +166,7 @@ async fn changes_views_and_content(cluster: TestCluster) {
 
     // Pipelined: applied in the order in which they were submitted.
     let submitted: Vec<_> =
-        (0..300).map(|i| client.submit(create(dir, &format!("f{i}"), FileKind::File), Bytes::new())).collect();
+        (0..300).map(|i| client.requests().submit(create(dir, &format!("f{i}"), FileKind::File))).collect();
     let mut last = Ino(0);
     for submitted in submitted {
         let ino = attr(&submitted.await.expect("created")).ino;
@@ -184,7 +185,7 @@ async fn changes_views_and_content(cluster: TestCluster) {
         key: sealed.key,
     };
     let write = Op::Upload(Upload::Write { ino: small, at: WriteAt::End, pieces: vec![piece], reserved: false });
-    client.call(write, sealed.sealed, &client.patience()).await.expect("written");
+    client.requests().call(Request::new(write).with_payload(sealed.sealed), &client.patience()).await.expect("written");
     assert_eq!(read(&client, small).await, b"inline");
     let large = make_file(&client, "large").await;
     let content = pattern(512 * 1024);
@@ -196,9 +197,9 @@ async fn changes_views_and_content(cluster: TestCluster) {
 
     let value = client.keys().seal_value(ValuePurpose::Xattr, b"value");
     assert_eq!(client.keys().open_value(ValuePurpose::Xattr, &value).expect("opens"), b"value");
-    client.sync(&client.patience()).await.expect("a checkpoint covers it");
-    client.drain(TIMEOUT).await;
-    assert!(client.unanswered().is_empty());
+    client.durability().sync(&client.patience()).await.expect("a checkpoint covers it");
+    client.durability().drain(TIMEOUT).await;
+    assert!(client.durability().unanswered().is_empty());
     let status = client.status();
     assert!(status.online && status.unanswered == 0 && status.counters.quarantined == 0, "{status:?}");
     client.close().await;
@@ -239,7 +240,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
             local: Some(without_delegations(client.promises().as_of())),
             known: None,
         };
-        client.submit_on(options, op, payload)
+        client.requests().submit(Request::new(op).with_payload(payload).with_options(options))
     };
     let made = |of: &str| local(create(client.root(), of, FileKind::File), Bytes::new());
     let sent = || client.status().counters.records_sent;
@@ -249,7 +250,7 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
     let before = (sent(), request_numbers(&cluster).len());
     let three = ["a", "b", "c"].map(made);
     assert_eq!(sent(), before.0);
-    let found = client.submit(lookup(client.root(), "c"), Bytes::new());
+    let found = client.requests().submit(lookup(client.root(), "c"));
     assert_eq!(sent(), before.0 + 1);
     let found = attr(&found.await.expect("found")).ino;
     for (made, of) in three.into_iter().zip(["a", "b", "c"]) {
@@ -267,14 +268,14 @@ async fn locally_completed_changes_share_a_record_with_later_requests() {
     made("d").await.expect("made");
     assert_eq!(sent(), before + 1);
     let held = made("e");
-    client.somebody_waits();
+    client.requests().somebody_waits();
     assert_eq!(sent(), before + 2);
     held.await.expect("made");
 
     // Large changes do not fit in one record.
     let before = sent();
     let large = ["f", "g", "h"].map(|of| local(create(client.root(), of, FileKind::File), vec![7; 30_000].into()));
-    client.somebody_waits();
+    client.requests().somebody_waits();
     assert_eq!(sent(), before + 2);
     for made in large {
         made.await.expect("made");
@@ -300,7 +301,7 @@ async fn changes_are_sent_immediately_without_a_journal() {
         local: Some(without_delegations(client.promises().as_of())),
         known: None,
     };
-    let made = client.submit_on(options, create(client.root(), "a", FileKind::File), Bytes::new());
+    let made = client.requests().submit(Request::new(create(client.root(), "a", FileKind::File)).with_options(options));
     assert_eq!(client.status().counters.records_sent, before + 1);
     made.await.expect("made");
     client.close().await;
@@ -324,11 +325,15 @@ async fn a_change_after_a_recall_or_in_a_later_session_does_not_complete_locally
     };
     call(&b, change(0o600)).await.expect("changed");
     let (now, of_another_session) = (a.promises().as_of(), Some(SessionPosition::default()));
-    let cases =
-        [(as_of, None, false), (now, of_another_session, false), (now, Some(a.known()), true), (now, None, true)];
+    let cases = [
+        (as_of, None, false),
+        (now, of_another_session, false),
+        (now, Some(a.requests().known()), true),
+        (now, None, true),
+    ];
     for (as_of, known, may_complete_locally) in cases {
         let options = RequestOptions { time: a.now(), only_in: None, local: Some(without_delegations(as_of)), known };
-        let changed = a.submit_on(options, change(0o640), Bytes::new());
+        let changed = a.requests().submit(Request::new(change(0o640)).with_options(options));
         assert_eq!(changed.may_answer(), may_complete_locally);
         changed.await.expect("changed");
     }
@@ -343,7 +348,7 @@ async fn leases_are_invalidated_before_a_change_is_acknowledged() {
     cluster.add_user("anna").await;
     let a = Client::connect(cluster.config("anna")).await.expect("connects");
     let b = Client::connect(cluster.config("anna")).await.expect("connects");
-    let mut invalidations = b.invalidations();
+    let mut invalidations = b.lease_state().invalidations();
     let file = make_file(&a, "file").await;
     for round in 0..50 {
         let reply = call(&b, Op::View(View::Getattr { ino: file })).await.expect("answered");
@@ -362,11 +367,11 @@ async fn leases_are_invalidated_before_a_change_is_acknowledged() {
     }
     // An unlinked file is kept until the client that has it open closes it.
     call(&b, Op::View(View::Extents { ino: file, from: 0, limit: 1 })).await.expect("answered");
-    b.set_open(file);
+    b.handles().set_open(file);
     call(&a, Op::Delete(Delete::Unlink { dir: a.root(), name: name("file") })).await.expect("removed");
     while !matches!(invalidations.recv().await.expect("not closed"), Invalidation::LastNameGone(ino) if ino == file) {}
     call(&b, Op::View(View::Getattr { ino: file })).await.expect("still there");
-    b.set_closed(file);
+    b.handles().set_closed(file);
     let gone = Instant::now();
     while call(&b, Op::View(View::Getattr { ino: file })).await.is_ok() {
         assert!(gone.elapsed() < TIMEOUT, "released");
@@ -383,10 +388,10 @@ async fn a_server_crash_only_delays_requests() {
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
     let before: Vec<_> =
-        (0..50).map(|i| client.submit(create(client.root(), &format!("a{i}"), FileKind::File), Bytes::new())).collect();
+        (0..50).map(|i| client.requests().submit(create(client.root(), &format!("a{i}"), FileKind::File))).collect();
     server.crash().await;
     let during: Vec<_> =
-        (0..50).map(|i| client.submit(create(client.root(), &format!("b{i}"), FileKind::File), Bytes::new())).collect();
+        (0..50).map(|i| client.requests().submit(create(client.root(), &format!("b{i}"), FileKind::File))).collect();
     let _server = cluster.server().await;
     let mut last = Ino(0);
     for submitted in before.into_iter().chain(during) {
@@ -406,9 +411,9 @@ async fn a_broker_outage_only_delays_requests() {
     make_file(&client, "before").await;
     let broker = cluster.broker.as_ref().expect("there");
     broker.down().expect("goes down");
-    let waiting = client.submit(create(client.root(), "during", FileKind::File), Bytes::new());
+    let waiting = client.requests().submit(create(client.root(), "during", FileKind::File));
     let short = WaitLimit::within(Duration::from_millis(500));
-    match client.call(lookup(client.root(), "before"), Bytes::new(), &short).await {
+    match client.requests().call(lookup(client.root(), "before"), &short).await {
         Err(CallError::TimedOut { .. }) => {}
         other => panic!("without a broker, {other:?}"),
     }
@@ -425,16 +430,14 @@ async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
     let _server = cluster.server().await;
     cluster.add_user("anna").await;
     let client = Client::connect(cluster.config("anna")).await.expect("connects");
-    let mut invalidations = client.invalidations();
+    let mut invalidations = client.lease_state().invalidations();
     make_file(&client, "before").await;
     let session = client.status().session;
-    let submitted: Vec<_> = (0..100)
-        .map(|i| client.submit(create(client.root(), &format!("f{i}"), FileKind::File), Bytes::new()))
-        .collect();
+    let submitted: Vec<_> =
+        (0..100).map(|i| client.requests().submit(create(client.root(), &format!("f{i}"), FileKind::File))).collect();
     cluster.set_password("anna").await;
-    let more: Vec<_> = (100..200)
-        .map(|i| client.submit(create(client.root(), &format!("f{i}"), FileKind::File), Bytes::new()))
-        .collect();
+    let more: Vec<_> =
+        (100..200).map(|i| client.requests().submit(create(client.root(), &format!("f{i}"), FileKind::File))).collect();
     let mut last = Ino(0);
     for submitted in submitted.into_iter().chain(more) {
         let ino = attr(&tokio::time::timeout(TIMEOUT * 2, submitted).await.expect("in time").expect("created")).ino;
@@ -464,7 +467,7 @@ async fn a_client_does_not_continue_as_a_recreated_user() {
     cluster.add_user("anna").await;
     let error = loop {
         assert!(begun.elapsed() < TIMEOUT, "it goes on");
-        if let Err(error) = client.call(lookup(client.root(), "before"), Bytes::new(), &client.patience()).await {
+        if let Err(error) = client.requests().call(lookup(client.root(), "before"), &client.patience()).await {
             break error;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -482,7 +485,7 @@ async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
     let quota = Quota { bytes: Some(400_000), inodes: None };
     cluster.admin().await.user_quota(&user("anna"), |_| quota).await.expect("is set");
     let reserve = async |client: &Client| {
-        let reply = client.ask_for_room(Resource::Bytes, 300_000, false, &client.patience()).await;
+        let reply = client.quota().ask_for_room(Resource::Bytes, 300_000, false, &client.patience()).await;
         reply.ok().and_then(|(reservation, _)| reservation)
     };
     let (disconnect, is_disconnected) = watch::channel(false);
@@ -497,7 +500,7 @@ async fn connect_fails_until_an_orphaned_journal_can_be_replayed() {
     if let Op::Upload(Upload::Write { reserved, .. }) = &mut write {
         *reserved = true;
     }
-    let written = client.submit(write, Bytes::new());
+    let written = client.requests().submit(write);
     drop((written, reservation, client));
     tokio::time::sleep(Duration::from_millis(300)).await;
 
@@ -527,10 +530,9 @@ async fn the_next_client_replays_a_killed_clients_journal() {
 
     // The server is down, so these changes stay in the journal, and must survive the client's crash.
     let write = chunk_write(&client, kept, &content).await;
-    let written = client.submit(write, Bytes::new());
-    let created = client.submit(create(client.root(), "late", FileKind::File), Bytes::new());
-    let rejected =
-        client.submit(Op::Delete(Delete::Unlink { dir: client.root(), name: name("never-was") }), Bytes::new());
+    let written = client.requests().submit(write);
+    let created = client.requests().submit(create(client.root(), "late", FileKind::File));
+    let rejected = client.requests().submit(Op::Delete(Delete::Unlink { dir: client.root(), name: name("never-was") }));
     assert_eq!(client.status().journal.expect("there is one").entries, 3);
     drop((written, created, rejected, client));
     // Give the dropped client's tasks time to release the journal.

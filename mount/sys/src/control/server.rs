@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::{Hello, MountUser, Pending, Reply, Request, RunDir, SOCKETS_MAX, socket_prefix};
+use super::{Hello, MountUser, OTHER_RELEASE, Pending, RELEASE, Reply, Request, RunDir, SOCKETS_MAX, socket_prefix};
 
 /// Connections served at once, at most; further ones wait.
 pub const CONNECTIONS_MAX: usize = 16;
@@ -29,7 +29,6 @@ const COMMANDS_MAX: usize = 64;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request is one short line.
 const MAX_REQUEST_BYTES: u64 = 4096;
-pub const RELAYED_MACHINE_VERSION: u32 = 8;
 
 /// A running drain. Resolves to the amount that could not be sent, or to an error.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
@@ -213,9 +212,11 @@ async fn serve_connection(
                 let refusal = "only root may unmount it or use its login".to_owned();
                 return send_reply(&mut stream, &Reply::Error(refusal)).await;
             }
-            Ok(Request::Relay { wants_version }) => {
-                let ready = if wants_version { Reply::RelayingUpTo(RELAYED_MACHINE_VERSION) } else { Reply::Relaying };
-                send_reply(&mut stream, &ready).await?;
+            Ok(Request::Relay { release }) if release != RELEASE => {
+                return send_reply(&mut stream, &Reply::Error(OTHER_RELEASE.to_owned())).await;
+            }
+            Ok(Request::Relay { .. }) => {
+                send_reply(&mut stream, &Reply::Relaying).await?;
                 controlled.relay(stream.into_inner()).await;
                 return Ok(());
             }
@@ -304,6 +305,25 @@ mod tests {
         let _commands = Vec::from_iter((0..COMMANDS_MAX).map(|_| connect().into_relay().unwrap()));
         assert!(connect().into_relay().unwrap_err().to_string().contains("wait for one to end"));
         assert_eq!(connect().status().unwrap(), "for root");
+    }
+
+    #[test]
+    fn only_a_command_of_the_same_release_gets_the_login() {
+        let (dir, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+        let mount = MountIdentity::of(&mountinfo::read().unwrap()[0]).unwrap();
+        let run_dir = RunDir::at(&dir.path().join("run")).unwrap();
+        let hello = Hello { release: String::new(), ..Hello::new(&mount, "kfs".as_ref(), Duration::ZERO) };
+        let server = ControlServer::bind(&run_dir, hello).unwrap();
+        let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
+        runtime.spawn(server.serve(Arc::new(Idle)));
+        let mut connection = connect_responsive([path.clone()].into_iter(), uid).remove(0);
+        assert_eq!(connection.status().unwrap(), "for root");
+        assert!(connection.into_relay().unwrap_err().to_string().contains("kfs-mount --replace"));
+
+        let mut connection = connect_responsive([path].into_iter(), uid).remove(0);
+        connection.send(&serde_json::from_str(r#"{"ask":"relay"}"#).unwrap()).unwrap();
+        let reply = connection.read_reply(std::time::Instant::now() + IDLE_TIMEOUT).unwrap();
+        assert!(matches!(reply, Reply::Error(said) if said == OTHER_RELEASE));
     }
 
     #[test]

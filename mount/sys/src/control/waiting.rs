@@ -43,10 +43,8 @@ impl Note {
             file.try_lock()?;
             Ok(file)
         };
-        match begin() {
-            Ok(file) => Ok(Self { file, path }),
-            Err(error) => Err(ControlError::Dir { dir, why: error.to_string() }),
-        }
+        let file = begin().map_err(|error| ControlError::Dir { dir, why: error.to_string() })?;
+        Ok(Self { file, path })
     }
 
     /// Replaces the note's content.

@@ -2,13 +2,13 @@
 //!
 //! Each request is sent once. After a failure the caller downloads the whole chunk, which retries and reports errors.
 
-use crate::transfer::{Downloader, Reader, Subscription};
+use crate::chunks::{Downloader, Reader, Subscription};
 use crate::types::{CallError, WaitLimit};
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use lru::LruCache;
 use proto::chunk::{BlockSet, ChunkName, Encoding, Excerpt};
 use proto::message::PartialDownload;
-use proto::mutex::lock;
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -28,7 +28,7 @@ const RECENT_READERS: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// An authenticated reply to a partial download.
 pub enum Partial {
     Blocks(Excerpt),
-    /// Servers send a small chunk whole, and servers of version 0.1.0 every chunk.
+    /// Servers send a small chunk whole.
     Whole(Bytes),
 }
 

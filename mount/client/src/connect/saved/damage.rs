@@ -5,7 +5,7 @@
 
 use super::{DESCRIPTION, SavedLogin, logins_dir};
 use anyhow::{Context, bail};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Once;
@@ -30,7 +30,9 @@ pub(super) fn check_choice(user: Option<&str>, chosen: Option<&SavedLogin>) -> a
             // A command may select its login several times.
             static WARNING: Once = Once::new();
             WARNING.call_once(|| {
-                proto::errln!("kfs: {file} was edited or is damaged; `kfs login USER@HOST:PORT` saves the login again");
+                kfs_base::errln!(
+                    "kfs: {file} was edited or is damaged; `kfs login USER@HOST:PORT` saves the login again"
+                );
             });
         } else if !is_another_users && !is_older {
             bail!(

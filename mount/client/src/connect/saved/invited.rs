@@ -5,8 +5,8 @@
 
 use super::{SavedLogin, damage, logins_dir, names_config};
 use anyhow::Context;
-use proto::config::{Config, Options};
-use proto::small_file::{Survives, replace_private};
+use kfs_base::small_file::{Survives, replace_private};
+use kfs_config::{Config, Options};
 use std::fs;
 use std::path::Path;
 

@@ -3,8 +3,8 @@
 //! A neighbour on a fast link can add minutes of traffic to the partition in a second. Skipping it also skips this
 //! client's replies, which must then be requested again.
 
+use kfs_kafka::connection::Lag;
 use proto::log::Record;
-use proto::log::connection::Lag;
 use std::time::Duration;
 
 /// Doubles with each skip, so that a client with a constantly busy neighbour still reaches its replies.

@@ -7,7 +7,7 @@ use super::backlog::Backlog;
 use super::rebalance::{REQUEST_NUMBER, Rebalancer};
 use super::{Inbox, open_consumer, reopen_consumer};
 use crate::auth::Link;
-use crate::transfer::{Demand, Subscription};
+use crate::chunks::{Demand, Subscription};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
 use proto::log::{Consumer, LogError, PauseHandle, Record, Sink, SinkHandle, Topic};

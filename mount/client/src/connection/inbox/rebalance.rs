@@ -1,4 +1,4 @@
-//! Asks the active server for a less used partition of `bulk`. Older servers ignore the request.
+//! Asks the active server for a less used partition of `bulk`.
 
 use crate::auth::Link;
 use proto::frame::{Frame, Kind, record_hash};

@@ -5,10 +5,10 @@
 
 use super::{Inbox, bulk, reopen_consumer, replies};
 use crate::auth::Link;
+use kfs_base::mutex::lock;
 use proto::SessionId;
 use proto::frame::{HEADER_BYTES, Header};
 use proto::log::{Record, Topic};
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::watch;

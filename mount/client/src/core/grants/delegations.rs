@@ -6,6 +6,7 @@
 
 use proto::message::Lease;
 
+#[derive(Default)]
 pub(super) struct Delegations {
     /// Whether this client's sessions accept delegations.
     pub delegable: bool,
@@ -23,14 +24,7 @@ pub(super) struct Delegations {
 
 impl Delegations {
     pub fn new(delegable: bool) -> Delegations {
-        Delegations {
-            delegable,
-            has_any: false,
-            is_return_due: false,
-            returning: None,
-            ignored_up_to: 0,
-            carried_up_to: 0,
-        }
+        Delegations { delegable, ..Delegations::default() }
     }
 
     /// Resets the state for a new session. `order` is the sequence number of the last request submitted.

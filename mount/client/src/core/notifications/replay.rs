@@ -9,6 +9,7 @@ use proto::message::{PerResource, Resource};
 /// How long confirmations wait for journals: half a lease, because the server waits no longer than a lease.
 const MAX_ADOPTION_WAIT_MS: u64 = 5_000;
 
+#[derive(Default)]
 pub(super) struct Replay {
     /// Set while adopted journals may hold changes that are not queued yet. Confirmations wait at most until this time.
     adopting_until_ms: Option<u64>,

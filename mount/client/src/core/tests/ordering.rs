@@ -207,7 +207,7 @@ fn bytes_that_the_log_has_not_acknowledged_are_bounded() {
     assert_eq!((first.len(), core.queue.entries().len()), (3, 2), "a little more than half a MiB");
     let session = core.session().expect("is open");
     core.appended(now, session, first[1], Some(20));
-    assert!(core.wake_ms() <= now);
+    assert!(core.status().wake_ms() <= now);
     core.poll(now, &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (4, 1));
     // A failed append frees its bytes.
@@ -266,9 +266,9 @@ fn requests_are_batched_only_while_the_server_has_a_backlog() {
     assert!((1..queue::BACKLOG_REQUESTS).all(|_| submit(core, 320) == 0), "a few are no backlog");
     assert_eq!([submit(core, 320), submit(core, 325)], [1, 2]);
     core.poll(begun + 329, out);
-    assert_eq!((core.queue.entries().len(), core.wake_ms()), (2, begun + 330));
+    assert_eq!((core.queue.entries().len(), core.status().wake_ms()), (2, begun + 330));
     core.poll(begun + 330, out);
-    assert!(core.queue.is_empty() && core.wake_ms() > begun + 330);
+    assert!(core.queue.is_empty() && core.status().wake_ms() > begun + 330);
 
     // The server may hold the earlier replies for seconds while it waits for a silent session.
     let last = *core.window.numbers().last().expect("is sent");

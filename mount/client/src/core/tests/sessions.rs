@@ -9,7 +9,7 @@ fn a_local_change_is_safe_once_the_log_has_all_requests_up_to_it_in_order() {
     let now = sim.now_ms;
     let core = &mut sim.clients[0].core;
     let (session, mut out) = (core.session().expect("is open"), Vec::new());
-    assert_eq!(core.stored(now, core.last_order()), Stored::Safe, "nothing is in flight");
+    assert_eq!(core.status().stored(now, core.status().last_order()), Stored::Safe, "nothing is in flight");
     let mut submit = |core: &mut Core<Token>, is_completed| {
         let entry = Entry { is_completed, local: is_completed, ..Entry::internal(create("local"), now) };
         (core.submit(now, entry, &mut out), RequestNo(core.window.next_number().0 - 1))
@@ -20,18 +20,18 @@ fn a_local_change_is_safe_once_the_log_has_all_requests_up_to_it_in_order() {
     let (_, later) = submit(core, true);
     let acknowledge = |core: &mut Core<Token>, number, offset| {
         core.appended(now, session, number, offset);
-        core.stored(now, last)
+        core.status().stored(now, last)
     };
     assert_eq!(acknowledge(core, first, Some(before + 1)), Stored::Awaited);
     assert_eq!(acknowledge(core, second, Some(before + 3)), Stored::Awaited, "one between them is not there");
     assert_eq!(acknowledge(core, other, Some(before + 2)), Stored::Safe);
     assert_eq!(acknowledge(core, later, None), Stored::Safe, "later ones do not matter");
-    assert_eq!(core.stored(now, core.last_order()), Stored::Unknown, "one is perhaps not there");
+    assert_eq!(core.status().stored(now, core.status().last_order()), Stored::Unknown, "one is perhaps not there");
     assert_eq!(acknowledge(core, other, Some(before + 4)), Stored::Unknown, "it counts only when it is sent again");
     assert_eq!(acknowledge(core, other, Some(before + 3)), Stored::Safe, "they share a record");
     assert_eq!(acknowledge(core, first, Some(before - 1)), Stored::Unknown, "so does this one");
     assert_eq!(acknowledge(core, first, Some(before + 1)), Stored::Safe);
-    assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "the delegation may have expired");
+    assert_eq!(core.status().stored(now + 60_000, last), Stored::Unknown, "the delegation may have expired");
 }
 
 /// The `Waiting` reply was lost. The server forgets the result once it is confirmed, and the client may be killed then.
@@ -71,8 +71,8 @@ fn local_changes_are_not_safe_while_a_recall_is_overdue() {
         core.flush(now, &mut out);
         // Other replies renew the leases, but the confirmation gets no reply.
         core.grants.table().extend(now, until_ms, at);
-        assert_eq!(core.stored(until_ms - 1, core.last_order()), Stored::Safe);
-        assert_eq!(core.stored(until_ms, core.last_order()), Stored::Unknown, "{recalled:?}");
+        assert_eq!(core.status().stored(until_ms - 1, core.status().last_order()), Stored::Safe);
+        assert_eq!(core.status().stored(until_ms, core.status().last_order()), Stored::Unknown, "{recalled:?}");
     }
 }
 
@@ -101,7 +101,7 @@ fn all_delegations_are_returned_after_a_late_confirmation() {
             core.on_reply(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
             core.flush(now_ms, &mut out);
             let is_delegated = core.grants.table().delegated_until_ms(now_ms, &other).is_some();
-            (is_delegated, core.stored(now_ms, core.last_order()) == Stored::Safe)
+            (is_delegated, core.status().stored(now_ms, core.status().last_order()) == Stored::Safe)
         };
         assert_eq!(reply(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
         if !is_late {
@@ -133,7 +133,7 @@ fn a_change_that_is_queued_on_the_server_counts_as_pending() {
         Bytes::new(),
         &mut out,
     );
-    assert_eq!(core.pending().count(), 1);
+    assert_eq!(core.status().pending().count(), 1);
 }
 
 /// The next record acknowledges the reply, and that record need not be the retry.
@@ -345,11 +345,11 @@ fn a_mount_without_replies_goes_offline_and_recovers() {
     for _ in 0..OFFLINE_MS + 100 {
         sim.step();
     }
-    assert!(sim.clients[0].core.offline_since_ms().is_some());
+    assert!(sim.clients[0].core.status().offline_since_ms().is_some());
     sim.faults.lost = 0;
     sim.run_until(60_000, |sim| sim.clients[0].results.contains_key(&token));
     assert!(sim.clients[0].results[&token].is_ok());
-    assert!(sim.clients[0].core.offline_since_ms().is_none());
+    assert!(sim.clients[0].core.status().offline_since_ms().is_none());
 }
 
 #[test]
@@ -357,11 +357,11 @@ fn a_mount_whose_machine_has_slept_logs_in_at_once() {
     let mut sim = Sim::new(5, 1, RELIABLE);
     sim.call(0, create("a")).expect("created");
     let (core, later_ms) = (&mut sim.clients[0].core, sim.now_ms + 600_000);
-    assert!(!core.wants_session());
+    assert!(!core.status().wants_session());
     let mut out = Vec::new();
     core.submit(later_ms, Entry::internal(create("b"), later_ms), &mut out);
     core.poll(later_ms, &mut out);
-    assert!(core.wants_session() && out.iter().any(|action| matches!(action, Action::WantSession)));
+    assert!(core.status().wants_session() && out.iter().any(|action| matches!(action, Action::WantSession)));
 }
 
 #[test]
@@ -386,7 +386,7 @@ fn a_duplicated_view_shows_no_change_of_a_higher_order() {
     let token = sim.submit(0, Op::View(View::Lookup { dir: root(), name: Name::new(b"a").expect("valid") }));
     sim.submit_completed(91, create("a"));
     sim.act(0, |core, now, out| core.hurry(now, out));
-    let changed = sim.clients[0].core.last_order();
+    let changed = sim.clients[0].core.status().last_order();
     let sent = std::mem::take(&mut sim.events).into_values();
     let records = sent.filter_map(|event| if let Event::ToLog { record } = event { Some(record) } else { None });
     let records: Vec<Bytes> = records.collect();
