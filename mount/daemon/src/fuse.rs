@@ -33,8 +33,6 @@ mod signals;
 mod standby;
 mod warm;
 
-pub(crate) use convert::system_time;
-
 pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
 
@@ -67,6 +65,24 @@ macro_rules! routed {
 }
 use routed;
 
+/// A reply that can carry an error. `fuser` exports no such trait.
+trait Reply: Send + 'static {
+    fn fail(self, errno: Errno);
+}
+
+macro_rules! impl_reply {
+    ($($reply:ident),+) => {
+        $(impl Reply for fuser::$reply {
+            fn fail(self, errno: Errno) {
+                self.error(errno);
+            }
+        })+
+    };
+}
+
+impl_reply!(ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry);
+impl_reply!(ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr);
+
 struct KfsFuse {
     router: Arc<Router>,
     retries: Arc<Retries>,
@@ -94,23 +110,23 @@ impl KfsFuse {
         (self.router.clone(), self.wait_limit(&self.router.nearest(ino.0), req, Kind::Ordinary))
     }
 
-    /// Runs `work` and passes its result to `done`: on this thread if it is ready at once, and otherwise on the thread
-    /// that wakes it.
-    fn run_call<T, R>(
+    /// Runs `work`, and replies with its error or passes its output to `done`: on this thread if it is ready at once,
+    /// and otherwise on the thread that wakes it.
+    fn run_call<T: Send + 'static, R: Reply>(
         &self,
         op: &'static str,
         reply: R,
         work: impl Future<Output = Result<T, FsError>> + Send + 'static,
-        done: impl FnOnce(R, Result<T, Errno>) + Send + 'static,
-    ) where
-        T: Send + 'static,
-        R: Send + 'static,
-    {
+        done: impl FnOnce(R, T) + Send + 'static,
+    ) {
         // Boxed because an async block would store the captured future twice, and these futures have several KiB.
         let work = Box::pin(work);
         inline::start(&self.runtime, async move {
             let _timer = crate::metrics::CALLS.start(op);
-            done(reply, work.await.map_err(|e| log_errno(op, e)));
+            match work.await {
+                Ok(output) => done(reply, output),
+                Err(error) => reply.fail(log_errno(op, error)),
+            }
         });
         self.busy_poll.wait_for_call();
     }

@@ -1,22 +1,21 @@
 //! Asks the server where an inode is.
 
-use bytes::Bytes;
+use kfs_client::reply::ReplyType;
 use kfs_client::{CallError, Client};
-use proto::message::{Attr, Listed, Listing, Op, Outcome, View};
+use proto::message::{Attr, Listed, Listing, View};
 use proto::{Ino, Name};
 
 const PAGE_ENTRIES: u32 = 1024;
 
 /// An inode's directory and name, unless it is gone or has names in several directories.
 pub async fn locate(client: &Client, ino: Ino) -> Result<Option<(Ino, Name)>, CallError> {
-    let Some(Outcome::Entry(Attr { parent: Some(dir), .. })) = read_metadata(client, View::Getattr { ino }).await?
-    else {
+    let Some(Attr { parent: Some(dir), .. }) = read_metadata(client, View::Getattr { ino }).await? else {
         return Ok(None);
     };
     let mut after = None;
     loop {
         let page = read_metadata(client, View::Readdir { dir, after, limit: PAGE_ENTRIES }).await?;
-        let Some(Outcome::Listing(Listing { entries, end, .. })) = page else { return Ok(None) };
+        let Some(Listing { entries, end, .. }) = page else { return Ok(None) };
         after = entries.last().map(Listed::cursor);
         let entry = entries.into_iter().find(|entry| entry.attr.ino == ino);
         if entry.is_some() || end || after.is_none() {
@@ -25,9 +24,9 @@ pub async fn locate(client: &Client, ino: Ino) -> Result<Option<(Ino, Name)>, Ca
     }
 }
 
-pub async fn read_metadata(client: &Client, view: View) -> Result<Option<Outcome>, CallError> {
-    match client.call(Op::View(view), Bytes::new(), &client.patience()).await {
+pub async fn read_metadata<T: ReplyType>(client: &Client, view: View) -> Result<Option<T>, CallError> {
+    match client.requests().ask(view, &client.patience()).await {
         Err(CallError::Refused { .. }) => Ok(None),
-        reply => Ok(Some(reply?.outcome)),
+        reply => reply.map(Some),
     }
 }

@@ -1,6 +1,6 @@
 //! The Prometheus metrics of filesystem calls.
 
-use proto::metrics::{Counter, Latency};
+use kfs_base::metrics::{Counter, Latency};
 
 pub static CALLS: Latency = Latency::new("kfs_mount_call_seconds", "op", "Duration of filesystem calls.");
 static ERRORS: Counter = Counter::new("kfs_mount_errors_total", "errno", "Failed filesystem calls.");

@@ -7,7 +7,6 @@
 //! * A second signal exits at once. Unsent changes stay in the journal and are reported.
 
 mod budget;
-mod displaced;
 mod flush;
 mod losses;
 mod metrics;
@@ -15,7 +14,7 @@ mod read_ahead;
 mod relay;
 mod status;
 
-pub(crate) use status::MountStatus;
+pub use status::MountStatus;
 
 pub use metrics::MountMetrics;
 
@@ -25,7 +24,6 @@ use anyhow::Context;
 use budget::UnmountBudget;
 use futures_util::future::{TryFutureExt, join_all};
 use kfs_client::conflicts::Conflicts;
-use kfs_client::speed::Speed;
 use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
 use kfs_routing::Volumes;
@@ -97,7 +95,7 @@ pub enum MountExit {
 
 impl Mounted {
     /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
-    pub(crate) fn start(
+    pub fn start(
         MountServices { volumes, notify, takeover }: MountServices,
         source: &OsStr,
         dir: &Path,
@@ -105,14 +103,7 @@ impl Mounted {
         umount_timeout: Duration,
         supervisor: &mut Supervisor,
     ) -> anyhow::Result<Mounted> {
-        if options.offline_reads {
-            volumes.root().enable_offline_reads();
-        }
-        volumes.root().ask_statfs_ahead();
-        volumes.root().enable_close_reports();
-        if !options.is_read_only() {
-            volumes.root().guard_saves();
-        }
+        volumes.root().usage().ask_statfs_ahead();
         let (attached, exposed) = attach::attach_over(source, dir, options, takeover.old.as_ref())?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
@@ -125,13 +116,13 @@ impl Mounted {
             .context("cannot serve the mount")
             .map_err(undo)?;
         // Under `bwlimit`, do not raise the kernel's read-ahead: it would compete with reads that programs wait for.
-        if !volumes.home().has_bwlimit()
+        if !volumes.home().content().has_bwlimit()
             && let Err(error) = attach::set_read_ahead(&identity)
         {
             // Unprivileged users may not set it, and rely on the mount's own read-ahead.
             tracing::debug!("{error}");
         }
-        let follow_link = read_ahead::follow_link(identity.clone(), volumes.root().watch_thin_link());
+        let follow_link = read_ahead::follow_link(identity.clone(), volumes.root().files().watch_thin_link());
         tokio::spawn(follow_link.unwrap_or_else(|error| tracing::debug!("cannot adapt the read-ahead: {error}")));
         let (ended, session_end) = oneshot::channel();
         let joining = std::thread::Builder::new()
@@ -157,7 +148,6 @@ impl Mounted {
             notify: self.notify.clone(),
             identity: self.identity.clone(),
             budget: self.budget.clone(),
-            root: remote_root(source),
             losses: self.losses.clone(),
             serving,
         });
@@ -294,7 +284,7 @@ impl Mounted {
     /// Drains and detaches. Returns `false` if a second signal demands an immediate exit.
     async fn stop(&mut self, limit: Duration, signals: &mut Signals, report: &impl Fn(&str)) -> bool {
         // Lifts the bandwidth limit, because memory-mapped files have only seconds to be written.
-        self.volumes.home().set_bwlimit(0);
+        self.volumes.home().content().set_bwlimit(0);
         let dir = self.identity.mountpoint().display().to_string();
         report(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {
@@ -312,8 +302,8 @@ impl Mounted {
             // A replaced mount still serves its open files.
             Ok(Detached::WasGone) => {
                 let all = self.volumes.all();
-                if tokio::time::timeout(DETACH_TIMEOUT, join_all(all.iter().map(Fs::write_out_mappings))).await.is_err()
-                {
+                let written = join_all(all.iter().map(|fs| fs.flusher().write_out_mappings()));
+                if tokio::time::timeout(DETACH_TIMEOUT, written).await.is_err() {
                     report(&format!("unsynced writes to memory-mapped files in {dir} may be lost"));
                 }
             }
@@ -390,24 +380,24 @@ async fn drain(volumes: &Volumes, limit: Duration) -> Vec<Unsent> {
 async fn drain_one(fs: &Fs, limit: Duration) {
     let started_at = Instant::now();
     let send = async {
-        if let Err(error) = fs.sync_all(limit).await {
+        if let Err(error) = fs.flusher().sync_all(limit).await {
             tracing::debug!("{error}");
         }
         // The queue of a busy mount is never empty, so the changes made until now have to suffice.
         let has_sent_earlier = async {
-            fs.wait_for_replies(&fs.client().patience().without_timeout()).await.ok()?;
+            fs.flusher().wait_for_replies(&fs.client().patience().without_timeout()).await.ok()?;
             tokio::time::sleep(BUSY_AFTER).await;
             Some(())
         };
         tokio::select! {
-            () = fs.client().drain(limit.saturating_sub(started_at.elapsed())) => {}
+            () = fs.client().durability().drain(limit.saturating_sub(started_at.elapsed())) => {}
             Some(()) = has_sent_earlier => {}
         }
     };
     // Reads, releases and access times are not worth waiting for a silent server.
     let offline_without_changes = async {
-        let is_silent = || fs.client().is_stalled() || fs.client().is_offline();
-        while !(is_silent() && fs.dirty_bytes() == 0 && fs.unsent().is_empty()) {
+        let is_silent = || fs.client().health().is_stalled() || fs.client().health().is_offline();
+        while !(is_silent() && fs.flusher().dirty_bytes() == 0 && fs.flusher().unsent().is_empty()) {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
     };
@@ -432,8 +422,6 @@ struct Control {
     volumes: Arc<Volumes>,
     notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
-    /// The remote directory that is mounted.
-    root: PathBuf,
     budget: Arc<UnmountBudget>,
     losses: Arc<LossFinder>,
     /// This thread ends when the kernel releases the filesystem.
@@ -446,21 +434,22 @@ impl Control {
         json!(MountStatus {
             client: root.client().status(),
             shares: self.volumes.status(),
-            dirty_bytes: self.volumes.all().iter().map(|fs| fs.dirty_bytes() as u64).sum(),
+            suspensions: self.volumes.shares().iter().filter_map(kfs_client::suspension).collect(),
+            dirty_bytes: self.volumes.all().iter().map(|fs| fs.flusher().dirty_bytes() as u64).sum(),
             pending_bytes: Some(Control::pending(&self.volumes).bytes),
             unsent: self.volumes.unsent(),
             failed_calls: self.volumes.failed_calls(),
             losses: self.losses.all(),
             conflicts,
-            disk_cache: root.tier().map(DiskCache::status),
-            memory_cache: root.memory_cache_status(),
+            disk_cache: root.config().tier.as_deref().map(DiskCache::status),
+            memory_cache: root.files().memory_cache_status(),
             used_by: users.to_vec(),
             kafka: kfs_client::kafka::status(),
-            speed: Some(Speed::of(root.client())),
-            bwlimit: kfs_sys::rate::Rate(self.volumes.home().bwlimit()),
-            offline_reads: root.has_offline_reads(),
-            serving_stale: root.serves_stale(),
-            login_refused: root.client().is_login_refused(),
+            speed: Some(root.client().health().speed()),
+            bwlimit: kfs_sys::rate::Rate(self.volumes.home().content().bwlimit()),
+            offline_reads: root.config().offline_reads,
+            serving_stale: root.cached().serves_stale(),
+            login_refused: root.client().health().is_login_refused(),
         })
     }
 
@@ -475,7 +464,7 @@ impl Control {
             let status = fs.client().status();
             pending.changes += status.unanswered as u64;
             // Dirty bytes include their uploads, but a journal replay uploads without dirty bytes.
-            pending.bytes += status.upload_bytes.max(fs.dirty_bytes() as u64);
+            pending.bytes += status.upload_bytes.max(fs.flusher().dirty_bytes() as u64);
         }
         pending
     }
@@ -500,7 +489,7 @@ impl Controlled for Control {
 
     fn user(&self) -> Option<MountUser> {
         let home = self.volumes.home();
-        let key = home.own_key();
+        let key = home.account().own_key();
         Some(MountUser::of(&key, home.prefix()))
     }
 
@@ -509,8 +498,7 @@ impl Controlled for Control {
     }
 
     fn account_flush(&self, timeout: Duration) -> Flushing {
-        let checking = displaced::refuse(self.volumes.clone(), self.root.clone(), Instant::now() + timeout);
-        Box::pin(self.flush_for(flush::Caller::Account, timeout).and_then(|()| checking))
+        Box::pin(self.flush_for(flush::Caller::Account, timeout))
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

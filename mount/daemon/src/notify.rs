@@ -19,13 +19,11 @@ mod usage;
 pub use emitter::Emitter;
 pub use script::{ScriptedReply, is_placeholder};
 
-use anyhow::Context;
 use follower::Follower;
+use kfs_base::mutex::lock;
 use kfs_client::RequestTimes;
-use kfs_engines::watch::WatchError;
 use kfs_fs::Stat;
 use kfs_routing::Volumes;
-use proto::mutex::lock;
 use proto::{Ino, NamespaceId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -45,40 +43,27 @@ pub struct Notifier {
     volumes: Arc<Volumes>,
     /// The timestamps of this mount's requests, which identify its own changes in the feed.
     own_times: Arc<RequestTimes>,
-    has_share_dirs: bool,
-    /// The start state of each namespace's follower, and the deadline for waiting for it.
-    followed: Mutex<BTreeMap<NamespaceId, (watch::Receiver<Start>, Instant)>>,
+    /// Whether each namespace's follower has tried to open its feed, and the deadline for waiting for that.
+    followed: Mutex<BTreeMap<NamespaceId, (watch::Receiver<bool>, Instant)>>,
     is_stopped: watch::Sender<bool>,
-}
-
-/// The state of a follower's first attempt to open its feed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Start {
-    Pending,
-    Tried,
-    Unsupported,
 }
 
 impl Notifier {
     /// Starts following the change feed of the mount's root. Call this before the mount changes anything.
-    pub async fn start(volumes: Arc<Volumes>, has_share_dirs: bool) -> anyhow::Result<Arc<Notifier>> {
+    pub async fn start(volumes: Arc<Volumes>) -> Arc<Notifier> {
         let (root, own_times) = (volumes.root().clone(), Arc::<RequestTimes>::default());
-        root.client().record_times(own_times.clone());
-        let emitter = Arc::new(Emitter::new(root.last_root_stat()));
+        root.client().requests().record_times(own_times.clone());
+        let emitter = Arc::new(Emitter::new(root.cached().last_root_stat()));
         let (followed, is_stopped) = Default::default();
-        let notifier = Arc::new(Notifier { emitter, volumes, own_times, has_share_dirs, followed, is_stopped });
-        if notifier.follow(root.mounted_dir()).await == Start::Unsupported {
-            notifier.stop().await;
-            notifier.volumes.close().await;
-            return Err(WatchError::Unsupported).context("cannot mount with the option `notify`");
-        }
+        let notifier = Arc::new(Notifier { emitter, volumes, own_times, followed, is_stopped });
+        notifier.follow(root.mounted_dir()).await;
         let (emitter, mut is_stopped) = (notifier.emitter.clone(), notifier.is_stopped.subscribe());
         root.runtime().spawn(async move {
             while timeout(RETRY_INTERVAL, is_stopped.changed()).await.is_err() {
                 emitter.retry_deferred().await;
             }
         });
-        Ok(notifier)
+        notifier
     }
 
     /// Records a name that a lookup found and, for a share's root, follows that share's change feed. Call this before
@@ -99,18 +84,17 @@ impl Notifier {
         self.emitter.pause().await;
     }
 
-    async fn follow(self: &Arc<Self>, root: Ino) -> Start {
+    async fn follow(self: &Arc<Self>, root: Ino) {
         let spawn = || {
-            let (started, start) = watch::channel(Start::Pending);
+            let (started, start) = watch::channel(false);
             self.volumes.root().runtime().spawn(self.clone().run(root, started));
             (start, Instant::now() + START_TIMEOUT)
         };
         let (mut start, deadline) = lock(&self.followed).entry(root.namespace()).or_insert_with(spawn).clone();
-        let _ = timeout_at(deadline, start.wait_for(|start| *start != Start::Pending)).await;
-        *start.borrow()
+        let _ = timeout_at(deadline, start.wait_for(|has_tried| *has_tried)).await;
     }
 
-    async fn run(self: Arc<Self>, root: Ino, started: watch::Sender<Start>) {
+    async fn run(self: Arc<Self>, root: Ino, started: watch::Sender<bool>) {
         let (mut is_stopped, mut follower) = (self.is_stopped.subscribe(), None);
         let work = async {
             let opened = self.open_follower(root, &started).await;
@@ -126,23 +110,19 @@ impl Notifier {
         }
     }
 
-    async fn open_follower(self: &Arc<Self>, root: Ino, started: &watch::Sender<Start>) -> Follower {
+    async fn open_follower(self: &Arc<Self>, root: Ino, started: &watch::Sender<bool>) -> Follower {
         let started_at = Instant::now();
         loop {
             match Follower::open(self.clone(), root).await {
                 Ok(follower) => {
                     // After a late start, ask for a rescan: programs may have added watches before the feed opened.
-                    if started.send_replace(Start::Tried) != Start::Pending || started_at.elapsed() > START_TIMEOUT / 2
-                    {
+                    if started.send_replace(true) || started_at.elapsed() > START_TIMEOUT / 2 {
                         follower.touch_all().await;
                     }
                     return follower;
                 }
-                Err(error) if matches!(error.downcast_ref(), Some(WatchError::Unsupported)) => {
-                    started.send_replace(Start::Unsupported);
-                }
                 Err(error) => {
-                    if started.send_replace(Start::Tried) == Start::Pending {
+                    if !started.send_replace(true) {
                         tracing::warn!("no events until the change feed opens: {error:#}; trying again");
                     }
                 }

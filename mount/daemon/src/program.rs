@@ -4,8 +4,8 @@
 //! while there is a terminal, then the forks, and only then threads, Kafka and the login. The daemon reports readiness
 //! once it has read the remote directory and mounted it.
 
-pub(crate) mod journal;
-pub(crate) mod owners;
+pub mod journal;
+pub mod owners;
 mod replace;
 
 use crate::mounted::{MountExit, MountMetrics, MountServices, Mounted, Takeover};
@@ -14,9 +14,11 @@ use crate::recovery::{replay_before_mount, replay_periodically};
 use anyhow::Context;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
+use kfs_base::escape::quoted;
 use kfs_client::connect::{Login, SavedLogin};
-pub(crate) use kfs_client::state_dir as journal_dir;
+pub use kfs_client::state_dir as journal_dir;
 use kfs_client::{CallError, Client, ConnectError, JournalConfig};
+use kfs_config::{Config, Options};
 use kfs_engines::history::when::{Moment, describe};
 use kfs_engines::remote::session::Session;
 use kfs_fs::disk_cache::{DiskCache, DiskCacheConfig};
@@ -33,9 +35,7 @@ use kfs_sys::options::{MountOptions, Source, advice};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::{Role, Supervisor};
 use kfs_sys::systemd::{self, Launcher};
-use kfs_sys::text::quoted;
 use kfs_sys::umount;
-use proto::config::{Config, Options};
 use proto::log::LogError;
 use proto::message::MarkId;
 use replace::OldMount;
@@ -49,7 +49,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The delay before a background mount retries an unreachable broker or server.
-pub(crate) const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+pub const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Mount a kfs file tree on a directory. Returns when the mount is usable.
 #[derive(Parser)]
@@ -60,7 +60,7 @@ pub(crate) const MOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
     override_usage = "kfs-mount [OPTIONS] SOURCE DIR\n       kfs-mount [OPTIONS] DIR"
 )]
 #[command(after_help = kfs_sys::OPTIONS_HELP)]
-pub(crate) struct Args {
+pub struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
@@ -98,7 +98,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             let usage = if kind == Helper::Mount { helper::MOUNT_USAGE } else { umount::USAGE };
             report_exit(
                 "kfs-mount",
-                proto::outln!("Usage: {usage}\nSee mount.kfs(8) and umount.fuse.kfs(8)."),
+                kfs_base::outln!("Usage: {usage}\nSee mount.kfs(8) and umount.fuse.kfs(8)."),
                 helper::USAGE,
             )
         }
@@ -121,7 +121,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     let mut options = MountOptions::default();
     for text in &args.options {
         if let Err(error) = options.add(text, false) {
-            proto::errln!("kfs-mount: {error}");
+            kfs_base::errln!("kfs-mount: {error}");
             return ExitCode::from(2);
         }
     }
@@ -181,7 +181,7 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
     error.remove(ContextKind::Suggested);
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let Some(advice) = advice::for_flag(&flag) else { return error };
-    Args::command().error(error.kind(), format!("unexpected argument '{}'; {advice}", kfs_sys::text::shown(flag)))
+    Args::command().error(error.kind(), format!("unexpected argument '{}'; {advice}", kfs_base::escape::shown(flag)))
 }
 
 /// The source for the login that `kfs login` saved, or else for a configuration with brokers and a credential.
@@ -205,18 +205,18 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
     let call = match helper::parse_mount(args) {
         Ok(call) => call,
         Err(error) => {
-            proto::errln!("mount.kfs: {error}");
+            kfs_base::errln!("mount.kfs: {error}");
             return ExitCode::from(helper::USAGE);
         }
     };
     let MountCall { source, dir, options, fake, verbose, namespace } = call;
     for skipped in &options.skipped {
-        proto::errln!("mount.kfs: ignoring unknown option `{skipped}` (-s)");
+        kfs_base::errln!("mount.kfs: ignoring unknown option `{skipped}` (-s)");
     }
     if let Some(namespace) = namespace
         && let Err(error) = helper::enter_namespace(&namespace)
     {
-        proto::errln!("mount.kfs: {error}");
+        kfs_base::errln!("mount.kfs: {error}");
         return ExitCode::from(helper::FAILED);
     }
     if options.remount {
@@ -231,7 +231,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
         let checked = checked.and_then(|_| match &options.credential {
             Some(file) => File::open(file)
                 .map(drop)
-                .with_context(|| format!("cannot open the credential {}", kfs_sys::text::shown(file))),
+                .with_context(|| format!("cannot open the credential {}", kfs_base::escape::shown(file))),
             None => Ok(()),
         });
         return report_exit("mount.kfs", checked, helper::FAILED);
@@ -255,14 +255,14 @@ fn umount_helper(args: &[OsString]) -> ExitCode {
     let call = match umount::parse(args) {
         Ok(call) => call,
         Err(error) => {
-            proto::errln!("umount.fuse.kfs: {error}");
+            kfs_base::errln!("umount.fuse.kfs: {error}");
             return ExitCode::from(helper::USAGE);
         }
     };
     let verbose = call.verbose;
     let done = umount::umount(&call, |step| {
         if verbose || !matches!(step, umount::Step::Unmounted) {
-            proto::errln!("umount.fuse.kfs: {step}");
+            kfs_base::errln!("umount.fuse.kfs: {step}");
         }
     });
     report_exit("umount.fuse.kfs", done, helper::FAILED)
@@ -272,7 +272,10 @@ fn remount(name: &str, dir: &Path, options: &MountOptions, failure_code: u8) -> 
     let done = helper::remount(dir, options);
     let unchanged = if done.is_ok() { helper::unchanged(dir, options) } else { Vec::new() };
     if !unchanged.is_empty() {
-        proto::errln!("{name}: a remount does not change {}; for that, unmount and mount again", unchanged.join(", "));
+        kfs_base::errln!(
+            "{name}: a remount does not change {}; for that, unmount and mount again",
+            unchanged.join(", ")
+        );
     }
     report_exit(name, done, failure_code)
 }
@@ -281,7 +284,7 @@ fn report_exit<E: std::fmt::Display>(name: &str, done: Result<(), E>, failure_co
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            proto::errln!("{name}: {error:#}");
+            kfs_base::errln!("{name}: {error:#}");
             ExitCode::from(failure_code)
         }
     }
@@ -404,9 +407,9 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
             Ok(Side::Caller(waiting)) => {
                 let outcome = waiting.wait();
                 if let Some(message) = outcome.message {
-                    proto::errln!("{}: {message}", call.name);
+                    kfs_base::errln!("{}: {message}", call.name);
                 } else if call.verbose {
-                    proto::errln!("{}: {} mounted on {}", call.name, call.source.display(), call.dir.display());
+                    kfs_base::errln!("{}: {} mounted on {}", call.name, call.source.display(), call.dir.display());
                 }
                 return ExitCode::from(if outcome.code == 0 { 0 } else { call.failure_code });
             }
@@ -416,7 +419,7 @@ fn run(mut call: MountRequest, launcher: Launcher) -> ExitCode {
     if !call.foreground
         && let Err(error) = systemd::enter_scope(&prepared.dir, launcher)
     {
-        proto::errln!(
+        kfs_base::errln!(
             "{}: cannot create a systemd scope, so the mount ends with the calling login or service: {error:#}; to \
              avoid that, add it to /etc/fstab and mount it with `systemctl start DIR`",
             call.name
@@ -473,7 +476,7 @@ fn serve(
     mut readiness: Readiness,
     mut supervisor: Supervisor,
 ) -> Result<MountExit, ()> {
-    proto::memory::give_back_when_idle();
+    kfs_base::memory::give_back_when_idle();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -507,12 +510,15 @@ fn serve(
             }
             let client = fs.client().home().clone();
             let volumes = Volumes::start(fs, prepared.recovery_login().journal).await;
+            if let Some(at) = &prepared.at {
+                volumes.set_moment(at.clone());
+            }
             if let Some(metrics) = metrics {
                 metrics.attach(&volumes);
             }
             // A mount of the past has no changes to report.
             let notify = match call.options.notify && prepared.at.is_none() {
-                true => Some(Notifier::start(volumes.clone(), call.options.share_dirs).await?),
+                true => Some(Notifier::start(volumes.clone()).await),
                 false => None,
             };
             let takeover = Takeover {
@@ -529,9 +535,9 @@ fn serve(
                 // The caller has already been told of success, so new files must not fail the mount.
                 options.nonempty = true;
                 if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
-                    services.volumes.root().note_loss(&format!(
+                    services.volumes.root().flusher().note_loss(&format!(
                         "files saved in {} before it was mounted are hidden below the mount; unmount to reach them",
-                        kfs_sys::text::shown(dir)
+                        kfs_base::escape::shown(dir)
                     ));
                 }
             }
@@ -623,6 +629,8 @@ fn is_transient(error: &anyhow::Error, is_retry: bool) -> bool {
     match error.downcast_ref::<ConnectError>() {
         // Someone else's password guesses can throttle a valid login.
         Some(ConnectError::NoServer { .. } | ConnectError::Left { .. } | ConnectError::SlowDown { .. }) => true,
+        // After an outage, the first server may reply before the others have been upgraded.
+        Some(ConnectError::OldServers { .. }) => is_retry,
         Some(ConnectError::Log(error)) => is_transient_log_error(error),
         _ => {
             error.downcast_ref::<LogError>().is_some_and(is_transient_log_error)
@@ -659,12 +667,11 @@ async fn open(prepared: &PreparedMount, options: &MountOptions) -> anyhow::Resul
         kfs_routing::close(&client).await;
         return Err(error);
     }
-    client.set_bwlimit(options.bwlimit.bytes_per_second());
+    client.content().set_bwlimit(options.bwlimit.bytes_per_second());
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
-        relatime: !options.noatime && !options.is_read_only(),
-        merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
+        merge_from: (!options.is_read_only() && !client.content().has_bwlimit()).then(Default::default),
         tier: disk_cache_config(config).map(|cache| DiskCache::start(&cache)).transpose()?.map(Arc::new),
         ..owners::config(options, client.owner_ids())
     };
@@ -672,8 +679,7 @@ async fn open(prepared: &PreparedMount, options: &MountOptions) -> anyhow::Resul
         if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };
     // `hard` applies only after mounting. The mount command itself must time out.
     let wait_limit = client.patience().bounded(client.timeout());
-    let opened = Fs::open_root(client.clone(), fs_config, &path, &wait_limit).await.inspect(Fs::enable_bursts);
-    match opened {
+    match Fs::open_root(client.clone(), fs_config, &path, &wait_limit).await {
         Ok(fs) => Ok(fs),
         Err(error) => {
             kfs_routing::close(&client).await;
@@ -691,7 +697,7 @@ async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
         "a version from before the upgrade cannot be mounted; use `kfs get --at`"
     );
     kfs_sys::logs::say(format_args!("kfs-mount: showing version {}", describe(&mark)));
-    client.pin(mark);
+    client.requests().pin(mark);
     Ok(())
 }
 
@@ -754,6 +760,8 @@ mod tests {
         let no_topic = || LogError::NoTopic { topic: "kfs.requests".to_owned(), partitions: 16 };
         let of_new_broker = anyhow::Error::from(ConnectError::Log(no_topic()));
         assert!(is_transient(&of_new_broker, true));
+        let old_servers = anyhow::Error::from(ConnectError::OldServers { needed: 8 });
+        assert!(is_transient(&old_servers, true) && !is_transient(&old_servers, false));
         assert!(!is_transient(&of_new_broker, false), "the prefix may be misspelt");
         let refused = LogError::Refused { tried: "let us in".to_owned(), reason: "broken off".to_owned() };
         let refused = anyhow::Error::from(ConnectError::Log(refused));

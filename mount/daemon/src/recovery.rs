@@ -30,7 +30,7 @@ pub async fn replay_before_mount(client: &Client, login: Login) -> anyhow::Resul
     let Some(journals) = &login.journal else { return Ok(()) };
     loop {
         // Waits for other clients first, because a journal that is being replayed does not show as orphaned.
-        let replay_lock = client.turn(journals).await?;
+        let replay_lock = client.recovery().turn(journals).await?;
         let left = orphaned_journals(client, &login).await.unwrap_or_default();
         drop(replay_lock);
         if left.is_empty() {
@@ -84,7 +84,7 @@ pub async fn replay_periodically(client: Client, login: Login) {
 async fn orphaned_journals(client: &Client, login: &Login) -> Option<Vec<PathBuf>> {
     let (client, dir) = (client.clone(), login.journal.as_ref()?.dir.clone());
     // List them on a blocking thread, because the disk may hang.
-    tokio::task::spawn_blocking(move || client.left_journals(&dir)).await.ok()?.ok()
+    tokio::task::spawn_blocking(move || client.recovery().left_journals(&dir)).await.ok()?.ok()
 }
 
 /// Those of `journals` that no longer exist. A replay does not remove the journals that it cannot adopt.
@@ -110,10 +110,10 @@ async fn replay(mount: &Client, login: Login, limit: Duration) -> anyhow::Result
     let config = tokio::task::spawn_blocking(move || login.connect()).await??;
     // Connecting adopts the journals that no other client holds.
     let client = Client::connect(config).await?;
-    client.drain(limit).await;
-    client.interrupted_files().into_iter().for_each(|ino| mount.set_interrupted(ino, true));
-    let left = client.unanswered();
-    let saved = client.save_conflicts().await;
+    client.durability().drain(limit).await;
+    client.handles().interrupted_files().into_iter().for_each(|ino| mount.handles().set_interrupted(ino, true));
+    let left = client.durability().unanswered();
+    let saved = client.durability().save_conflicts().await;
     client.close().await;
     anyhow::ensure!(left.is_empty(), ConnectError::Left { error: CallError::TimedOut { waited: limit } });
     Ok(if saved.is_ok() { Replayed::Completely } else { Replayed::WithUnsavedConflicts })

@@ -7,8 +7,8 @@ mod scan;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::BinaryBytes;
+use kfs_base::escape::shown;
 use kfs_engines::report::{Reporter, Work};
-use kfs_sys::text::shown;
 use kfs_sys::warm::{self, Capacity, Reply, Request};
 use proto::chunk::CHUNK_BYTES;
 use scan::{FoundFile, Inventory, Step, has_vanished};
@@ -121,7 +121,6 @@ fn send(file: &FoundFile, request: Request) -> Result<Option<Reply>> {
         Ok(reply) => Ok(Some(reply)),
         Err(error) if file.note_if_vanished(&error) => Ok(None),
         Err(error) => Err(match error.raw_os_error() {
-            Some(libc::ENOTTY) => anyhow!("the mount runs an older release of kfs; unmount it and mount again"),
             Some(libc::EOPNOTSUPP) => {
                 anyhow!(".kfs-history is not cached; mount that version with at= and warm it there")
             }

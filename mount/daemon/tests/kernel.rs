@@ -2,12 +2,12 @@
 
 use kfs_client::WaitLimit;
 use kfs_cluster::{CALLER, TestCluster, wait_limit};
+use kfs_daemon::fuse::{Serving, serve};
 use kfs_fs::{Fs, NewNode, ROOT, SetAttr};
 use kfs_sys::attach::attach;
 use kfs_sys::detach::{DetachMode, detach};
 use kfs_sys::mountinfo::MountIdentity;
 use kfs_sys::options::MountOptions;
-use mount::fuse::{Serving, serve};
 use proto::Ino;
 use proto::log::Topic;
 use proto::message::{FileKind, Lease};
@@ -34,7 +34,10 @@ impl Mounted {
 
     async fn with(fs: Fs, cluster: &TestCluster, name: &str) -> Mounted {
         // The root directory belongs to the fixture's uid, not to the user who runs the tests.
-        fs.setattr(ROOT, SetAttr { mode: Some(0o777), ..SetAttr::default() }, &wait_limit()).await.expect("chmod");
+        fs.attributes()
+            .setattr(ROOT, SetAttr { mode: Some(0o777), ..SetAttr::default() }, &wait_limit())
+            .await
+            .expect("chmod");
         let dir = cluster.dir.path().join(name);
         std::fs::create_dir(&dir).expect("makes");
         let attached = attach(OsStr::new("test"), &dir, &MountOptions::default()).expect("mounts");
@@ -150,17 +153,17 @@ async fn pages_read_without_a_lease_are_not_kept() {
     let cluster = TestCluster::in_memory().await;
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     // Delay the confirmation, as if the kernel never finished invalidating attributes.
-    fs.client().set_forgetter(Box::new(|_, _| ()));
+    fs.client().lease_state().set_kernel_invalidator(Box::new(|_, _| ()));
     let one = Mounted::with(fs, &cluster, "one").await;
     let dir = one.run("mkdir d; echo old > d/f; sync d/f; stat -c %i d").await.trim().parse().expect("a number");
     let file = one.open("d/f").await;
     assert_eq!(read(&file, 0).await, *b"old");
     let write = async {
         let p = WaitLimit::within(Duration::from_secs(60));
-        let ino = other.lookup(dir, b"f", &p).await.expect("is there").ino;
-        let opened = other.open(ino, false, &p).await.expect("opens");
-        other.write(opened.handle, 0, b"new", &p).await.expect("writes");
-        other.fsync(opened.handle, &p).await.expect("is sent");
+        let ino = other.names().lookup(dir, b"f", &p).await.expect("is there").ino;
+        let opened = other.files().open(ino, false, &p).await.expect("opens");
+        other.files().write(opened.handle, 0, b"new", &p).await.expect("writes");
+        other.files().fsync(opened.handle, &p).await.expect("is sent");
     };
     tokio::join!(write, assert_eventually_reads(&file, 0, b"new"));
     drop(file);
@@ -175,10 +178,10 @@ async fn pages_written_without_a_lease_are_not_kept() {
         (Mounted::at(&cluster, "one").await, cluster.fs().await, WaitLimit::within(Duration::from_secs(60)));
     let ino = one.run("head -c 4096 /dev/zero > f; sync f; stat -c %i f").await.trim().parse().expect("a number");
     let file = one.open("f").await;
-    let theirs = other.open(ino, false, &p).await.expect("opens").handle;
+    let theirs = other.files().open(ino, false, &p).await.expect("opens").handle;
     let write = async |content: &[u8]| {
-        other.write(theirs, 0, content, &p).await.expect("writes");
-        other.fsync(theirs, &p).await.expect("is sent");
+        other.files().write(theirs, 0, content, &p).await.expect("writes");
+        other.files().fsync(theirs, &p).await.expect("is sent");
     };
     // A sole writer eventually gets the content's delegation.
     while !other.client().promises().is_delegated(&Lease::Content(Ino(ino))) {
@@ -203,14 +206,14 @@ async fn a_blocked_read_does_not_delay_invalidation_of_other_files() {
     let ((fs, held), other) = (cluster.fs_held(Topic::Reads).await, cluster.fs().await);
     let p = WaitLimit::within(Duration::from_secs(60));
     let write = async |name: &[u8], content: &[u8]| {
-        let ino = match other.lookup(ROOT, name, &p).await {
+        let ino = match other.names().lookup(ROOT, name, &p).await {
             Ok(stat) => stat.ino,
-            Err(_) => other.mknod(CALLER, ROOT, name, FILE, &p).await.expect("makes").ino,
+            Err(_) => other.names().mknod(CALLER, ROOT, name, FILE, &p).await.expect("makes").ino,
         };
-        let opened = other.open(ino, false, &p).await.expect("opens").handle;
-        other.write(opened, 0, content, &p).await.expect("writes");
-        other.fsync(opened, &p).await.expect("is sent");
-        other.release(opened).expect("closes");
+        let opened = other.files().open(ino, false, &p).await.expect("opens").handle;
+        other.files().write(opened, 0, content, &p).await.expect("writes");
+        other.files().fsync(opened, &p).await.expect("is sent");
+        other.files().release(opened).expect("closes");
     };
     // Too large to arrive inline with the open's reply.
     write(b"large", &[b'.'; 300_000]).await;

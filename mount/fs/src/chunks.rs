@@ -19,12 +19,12 @@ use crate::metrics::MemoryCacheStatus;
 use blocks::Blocks;
 use bytes::Bytes;
 use heads::Heads;
+use kfs_base::mutex::lock;
 use kfs_client::Reader;
 use load::MAX_PREFETCH_PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
-use proto::mutex::lock;
 use rate::RateMeter;
 use scattered::Scattered;
 use std::sync::{Arc, Mutex};
@@ -73,8 +73,8 @@ impl Chunks {
     }
 
     fn record_download(&self, started: Instant, bytes: usize) {
-        let round_trip = Duration::from_millis(self.context.client().trips().least_ms);
-        let connections = self.context.client().download_connections();
+        let round_trip = Duration::from_millis(self.context.client().health().trips().least_ms);
+        let connections = self.context.client().content().download_connections();
         let mut meter = lock(&self.link.meter);
         meter.record(started, Instant::now(), round_trip, bytes as u64, connections);
         let is_thin = meter.rate().is_thin();
@@ -84,7 +84,7 @@ impl Chunks {
     /// Counts a download as a wait, unless it is read-ahead.
     fn count_wait(&self, reader: Option<Reader>) {
         if reader.is_some() {
-            self.context.client().count_wait();
+            self.context.client().requests().count_wait();
         }
     }
 
@@ -137,7 +137,7 @@ impl Chunks {
         if sealed.len() > INLINE_BYTES || *blake3::hash(sealed).as_bytes() != extent.chunk.hash {
             return None;
         }
-        let plain = self.context.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
+        let plain = self.context.client().content().decrypt_now(&extent.key, &extent.chunk.hash, sealed).ok()?;
         self.context.keep_for_offline(extent.chunk.hash, sealed);
         Some(plain)
     }

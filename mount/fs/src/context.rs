@@ -13,36 +13,39 @@ pub use extents::{Extent, ExtentMap, Part};
 pub use failures::{FailureCursor, Failures, Losses, lost};
 
 use crate::error::FsError;
-use bytes::Bytes;
+use kfs_client::reply::ReplyType;
 use kfs_client::{CallError, Client, ContentKeys, Leases, Reply, Submitted, WaitLimit, describe_inode};
-use proto::message::{Op, View};
+use proto::message::View;
 use proto::{Ino, inline};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// The connection and settings of one volume.
 pub struct Context {
     client: Client,
     config: FsConfig,
     runtime: tokio::runtime::Handle,
-    offline_reads: AtomicBool,
+    root: Ino,
     losses: Losses,
 }
 
 impl Context {
     /// Creates a context whose background tasks run on the current tokio runtime.
-    pub fn new(client: Client, config: FsConfig) -> Context {
-        Context {
-            client,
-            config,
-            runtime: tokio::runtime::Handle::current(),
-            offline_reads: AtomicBool::new(false),
-            losses: Losses::default(),
+    pub fn new(client: Client, mut config: FsConfig, root: Ino) -> Context {
+        // Nothing is written to a tree of the past.
+        if client.requests().pinned().is_some() {
+            config.guard_saves = false;
+            config.close_reports = false;
         }
+        Context { client, config, runtime: tokio::runtime::Handle::current(), root, losses: Losses::default() }
     }
 
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// The mounted directory.
+    pub fn root(&self) -> Ino {
+        self.root
     }
 
     pub fn losses(&self) -> &Losses {
@@ -97,11 +100,11 @@ impl Context {
     }
 
     pub fn inline_bytes(&self) -> usize {
-        self.config.inline_bytes.min(kfs_client::content::inline_bytes(&self.client))
+        self.config.inline_bytes.min(self.client.content().inline_bytes())
     }
 
     /// Sends a metadata read and waits for its reply.
-    pub async fn view(&self, view: View, timeout: &WaitLimit) -> Result<Reply, FsError> {
+    pub async fn view<T: ReplyType>(&self, view: View, timeout: &WaitLimit) -> Result<Reply<T>, FsError> {
         Ok(call(&self.client, view, timeout).await?)
     }
 
@@ -126,6 +129,6 @@ impl Context {
     }
 }
 
-pub async fn call(client: &Client, view: View, timeout: &WaitLimit) -> Result<Reply, CallError> {
-    client.call(Op::View(view), Bytes::new(), timeout).await
+pub async fn call<T: ReplyType>(client: &Client, view: View, timeout: &WaitLimit) -> Result<Reply<T>, CallError> {
+    client.requests().call(view, timeout).await?.typed()
 }

@@ -8,15 +8,24 @@
 //! When another mount changes the directory, a listing finishes its current page unchanged. Switching to newer entries
 //! would lose one that was renamed to a position which the listing has passed.
 
-use super::attrs::Stat;
-use crate::Fs;
-use crate::context::FailureCursor;
+mod scan;
+
+pub use scan::unless_removed;
+
+use crate::context::{Context, FailureCursor};
 use crate::error::FsError;
-use crate::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
+use crate::handles::{HandleNumbers, Handles};
+use crate::kernel::KernelCache;
+use crate::lookahead::Lookahead;
+use crate::meta::{CachedEntry, Changes, Found, Meta, PAGE_ENTRIES, Page};
+use crate::names::Names;
+use crate::stats::{Stat, Stats};
+use crate::volume::Volume;
+use crate::write::Writer;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::message::{Attr, Cursor, FileKind, Listed};
-use proto::mutex::lock;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,10 +47,10 @@ pub struct DirEntry {
 }
 
 /// An open directory.
-pub struct DirHandle {
-    pub dir: Ino,
+struct DirHandle {
+    dir: Ino,
     /// Tracks which refusals of locally completed changes this handle has reported.
-    pub failure_cursor: FailureCursor,
+    failure_cursor: FailureCursor,
     state: Mutex<ListingState>,
 }
 
@@ -66,21 +75,39 @@ impl Drop for ListingState {
     }
 }
 
-impl Fs {
+/// The calls on open directories. Owns their handles.
+pub struct Directories {
+    context: Arc<Context>,
+    kernel: Arc<KernelCache>,
+    meta: Arc<Meta>,
+    changes: Arc<Changes>,
+    writer: Arc<Writer>,
+    lookahead: Arc<Lookahead>,
+    stats: Arc<Stats>,
+    names: Arc<Names>,
+    handles: Handles<Arc<DirHandle>>,
+}
+
+impl Directories {
+    pub(crate) fn new(volume: &Volume, names: Arc<Names>, numbers: HandleNumbers) -> Directories {
+        let Volume { context, kernel, meta, changes, writer, lookahead, stats, .. } = volume.clone();
+        Directories { context, kernel, meta, changes, writer, lookahead, stats, names, handles: Handles::new(numbers) }
+    }
+
     pub fn opendir(&self, ino: u64) -> u64 {
-        let dir = self.ino(ino);
-        let failure_cursor = self.volume().meta().refusals_seen(dir);
-        self.inner.handles.add_dir(DirHandle { dir, failure_cursor, state: Mutex::default() })
+        let dir = self.kernel.ino(ino);
+        let failure_cursor = self.changes.refusals_seen(dir);
+        self.handles.add(Arc::new(DirHandle { dir, failure_cursor, state: Mutex::default() }))
     }
 
     pub fn releasedir(&self, handle: u64) -> Result<(), FsError> {
-        self.inner.handles.remove_dir(handle).map(drop)
+        self.handles.remove(handle).map(drop)
     }
 
     /// Whether an open handle has read the directory within the given time.
-    pub(super) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
-        let handles = self.inner.handles.of_dir(dir);
-        handles.iter().any(|handle| lock(&handle.state).read.is_some_and(|read| read.elapsed() < within))
+    pub(crate) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
+        self.handles
+            .any(|handle| handle.dir == dir && lock(&handle.state).read.is_some_and(|read| read.elapsed() < within))
     }
 
     /// The next entries after `offset`; none at the end. With `stats`, the entries include their attributes.
@@ -91,8 +118,8 @@ impl Fs {
         stats: bool,
         timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
-        let handle = self.inner.handles.dir(handle)?;
-        self.record_access(handle.dir);
+        let handle = self.handles.get(handle)?;
+        self.stats.record_access(handle.dir);
         {
             let mut state = lock(&handle.state);
             state.read = Some(Instant::now());
@@ -109,10 +136,10 @@ impl Fs {
         }
         let request = pin!(self.entries_after(&handle, offset, stats, timeout));
         let stale = || self.stale_entries(handle.dir, offset, CACHED_ENTRIES, stats).map(Ok);
-        let (entries, is_end) = self.volume().context().or_stale(request, stale).await?;
+        let (entries, is_end) = self.context.or_stale(request, stale).await?;
         // The kernel needs no lookup to use an entry that came with its attributes.
         for entry in entries.iter().filter(|_| stats) {
-            self.volume().client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);
+            self.context.client().names().note(handle.dir, &entry.name, self.kernel.ino(entry.ino), entry.kind);
         }
         out.extend(entries);
         if is_end {
@@ -132,12 +159,11 @@ impl Fs {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut request_guard) = (true, None);
-        let volume = self.volume();
         let served = lock(&handle.state).served.take();
         if offset == 0 {
             // A rewind must not reuse the old page.
             lock(&handle.state).page = None;
-        } else if let Some(page) = served.filter(|page| volume.meta().is_outdated(handle.dir, page))
+        } else if let Some(page) = served.filter(|page| self.meta.is_outdated(handle.dir, page))
             && let Some(entries) = self.page_entries(handle, &page, offset, stats)
         {
             return Ok(entries);
@@ -145,24 +171,24 @@ impl Fs {
         loop {
             if let Some(cached) = self.cached_entries(handle, offset, stats) {
                 if begins {
-                    volume.lookahead().record_listing(handle.dir, was_known);
+                    self.lookahead.record_listing(handle.dir, was_known);
                 }
                 return Ok(cached);
             }
             if request_guard.is_some() || !was_known {
                 break;
             }
-            request_guard = volume.lookahead().begin_listing_request(handle.dir);
+            request_guard = self.lookahead.begin_listing_request(handle.dir);
             // Wait for another request only once. If its reply could not be cached, fetch the page below.
             if request_guard.is_none() {
-                was_known = !volume.lookahead().wait_for_listing(handle.dir, timeout).await?;
+                was_known = !self.lookahead.wait_for_listing(handle.dir, timeout).await?;
             }
         }
         loop {
             let page = self.page(handle, offset, timeout).await?;
             drop(request_guard.take());
             if begins {
-                volume.lookahead().record_listing(handle.dir, false);
+                self.lookahead.record_listing(handle.dir, false);
             }
             // Prefer the cache: it has the local changes since the request, and later calls will read from it too.
             if let Some(cached) = self.cached_entries(handle, offset, stats) {
@@ -196,14 +222,13 @@ impl Fs {
     /// An entry of a page, updated with this mount's changes since. Another mount's renames are not applied,
     /// because the page lacks the new names.
     fn listed_entry(&self, dir: Ino, page: &Page, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let meta = self.volume().meta();
-        let is_own_change = || !meta.is_outdated(dir, page);
-        let is_deleted = || meta.last_attr(listed.attr.ino).is_some_and(|attr| attr.nlink == 0);
-        let stat = match meta.cached_name(dir, &listed.name) {
+        let is_own_change = || !self.meta.is_outdated(dir, page);
+        let is_deleted = || self.meta.cache().last_attr(listed.attr.ino).is_some_and(|attr| attr.nlink == 0);
+        let stat = match self.meta.cached_name(dir, &listed.name) {
             Some(Found::Entry(attr)) if attr.ino == listed.attr.ino || is_own_change() => self.listed_stat(&attr),
             Some(Found::Absent) if is_own_change() || is_deleted() => return None,
             // Without a lease, the kernel does not cache the attributes.
-            _ => Stat { covering: None, ..self.stat(&listed.attr) },
+            _ => Stat { covering: None, ..self.stats.stat(&listed.attr) },
         };
         Some(DirEntry {
             name: listed.name.as_bytes().to_vec(),
@@ -216,16 +241,16 @@ impl Fs {
 
     /// The attributes for a listed entry. If they depend on the reply to a write, the kernel must not cache them.
     fn listed_stat(&self, attr: &Attr) -> Stat {
-        match self.volume().writer().in_doubt(attr) {
-            Some(_) => Stat { covering: None, ..self.stat(attr) },
-            None => self.stat(attr),
+        match self.writer.in_doubt(attr) {
+            Some(_) => Stat { covering: None, ..self.stats.stat(attr) },
+            None => self.stats.stat(attr),
         }
     }
 
     fn dots(&self, dir: Ino, offset: u64, out: &mut Vec<DirEntry>) {
         let dot = |name: &[u8], ino, offset| DirEntry {
             name: name.to_vec(),
-            ino: self.inner.kernel.kernel_ino(ino),
+            ino: self.kernel.kernel_ino(ino),
             kind: FileKind::Dir,
             offset,
             stat: None,
@@ -233,24 +258,23 @@ impl Fs {
         if offset < 1 {
             out.push(dot(b".", dir, 1));
         }
-        let parent = match dir == self.inner.root {
+        let parent = match dir == self.context.root() {
             true => dir,
-            false => self.volume().meta().last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
+            false => self.meta.cache().last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
         };
         out.push(dot(b"..", parent, 2));
     }
 
     /// The entries after `offset` and whether they are the last, if the whole directory is cached.
     fn cached_entries(&self, handle: &DirHandle, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let meta = self.volume().meta();
         // Read first: if the lease ends in between, the entries count as outdated.
-        let lease = meta.dir_lease(handle.dir);
-        let entries = meta.cached_listing(handle.dir, offset, CACHED_ENTRIES)?;
+        let lease = self.meta.dir_lease(handle.dir);
+        let entries = self.meta.cached_listing(handle.dir, offset, CACHED_ENTRIES)?;
         if stats && entries.iter().any(|e| e.attr.is_none()) {
             return None;
         }
         let shown = |e: &CachedEntry| DirEntry {
-            ino: self.inner.kernel.kernel_ino(e.ino),
+            ino: self.kernel.kernel_ino(e.ino),
             kind: e.kind,
             offset: e.hash,
             stat: e.attr.as_ref().filter(|_| stats).map(|attr| self.listed_stat(attr)),
@@ -258,7 +282,7 @@ impl Fs {
         };
         let is_end = entries.len() < CACHED_ENTRIES;
         let shown = entries.iter().map(shown).collect();
-        lock(&handle.state).served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
+        lock(&handle.state).served = self.meta.page_of(offset, entries, is_end, lease).map(Arc::new);
         Some((shown, is_end))
     }
 
@@ -278,24 +302,66 @@ impl Fs {
                 }
             }
         };
-        let volume = self.volume();
         let page = match next_page {
             // If the prefetch has failed or timed out, fetch the page again.
-            Some(next_page) => match volume.client().wait(next_page, timeout).await? {
+            Some(next_page) => match self.context.client().requests().wait(next_page, timeout).await? {
                 Ok(Ok(page)) => page,
-                _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
+                _ => self.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
             },
-            None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
+            None => self.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
         };
         let page = Arc::new(page);
         let mut state = lock(&handle.state);
         state.page = Some(page.clone());
         if let Some(next) = page.next() {
-            let (meta, dir) = (volume.meta().clone(), handle.dir);
-            let timeout = WaitLimit::within(self.config().close_timeout);
+            let (meta, dir) = (self.meta.clone(), handle.dir);
+            let timeout = WaitLimit::within(self.context.config().close_timeout);
             let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &timeout).await };
-            state.next_page = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
+            state.next_page = Some(proto::task::spawn_on(self.context.runtime(), fetch));
         }
         Ok(page)
+    }
+
+    /// Up to `limit` entries after `offset`, and whether they are the last.
+    fn stale_entries(&self, dir: Ino, offset: u64, limit: usize, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
+        let entries = self.meta.cache().last_listing(dir, offset, limit)?;
+        let is_end = entries.len() < limit;
+        let shown = |CachedEntry { name, hash, ino, kind, .. }| {
+            let stat = if stats { Some(self.stats.stale_stat(ino)?) } else { None };
+            Some(DirEntry {
+                name: name.as_bytes().to_vec(),
+                ino: self.kernel.kernel_ino(ino),
+                kind,
+                offset: hash,
+                stat,
+            })
+        };
+        Some((entries.into_iter().map(shown).collect::<Option<_>>()?, is_end))
+    }
+
+    pub fn is_open_dir(&self, ino: u64) -> bool {
+        let dir = self.kernel.ino(ino);
+        self.handles.any(|handle| handle.dir == dir)
+    }
+
+    /// Makes locally completed changes durable; all other changes to a directory are acknowledged already. Fails once
+    /// per handle if the server has refused a change in this directory.
+    pub async fn fsyncdir(&self, handle: u64, timeout: &WaitLimit) -> Result<(), FsError> {
+        let handle = self.handles.get(handle)?;
+        if !self.context.client().durability().stored(timeout).await? {
+            self.changes.wait_all_acknowledged(timeout).await?;
+        }
+        self.changes.report_refusals(handle.dir, &handle.failure_cursor)?;
+        Ok(self.context.client().durability().sync(timeout).await?)
+    }
+
+    /// Fails once for each open directory in which the server has refused a locally completed change.
+    pub fn report_refusals(&self, handle: u64) -> Result<(), FsError> {
+        let handle = self.handles.get(handle)?;
+        self.changes.report_refusals(handle.dir, &handle.failure_cursor)
+    }
+
+    pub(crate) fn has_handles(&self) -> bool {
+        !self.handles.is_empty()
     }
 }

@@ -13,10 +13,10 @@
 mod warm;
 
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use kfs_sys::attach::covers;
 use kfs_sys::worker::{Tasks, Worker};
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
-use proto::mutex::lock;
 use rustix::fs::{FlockOperation, flock, statvfs};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -107,6 +107,7 @@ impl std::fmt::Debug for DiskCache {
 }
 
 /// The state shared by readers and the writer thread.
+#[derive(Default)]
 struct CacheDir {
     dir: PathBuf,
     configured_dir: PathBuf,
@@ -187,11 +188,7 @@ impl DiskCache {
             configured_dir: config.dir.clone(),
             max_bytes: config.max_bytes,
             free_space_divisor,
-            bytes: AtomicU64::new(0),
-            hits: AtomicU64::new(0),
-            misses: AtomicU64::new(0),
-            is_warned: AtomicBool::new(false),
-            broken: Mutex::default(),
+            ..CacheDir::default()
         });
         let mut writer = Writer { cache_dir: cache_dir.clone(), chunks: 0, added_bytes: 0, last_shrink: None };
         let started = Worker::start("kfs-tier", WriteQueue::next, move |task| writer.work(task));

@@ -50,6 +50,8 @@ pub enum FsError {
     /// Fails a lookup without making the kernel drop its cached directory entry.
     #[error("cannot look up a name that may be a mountpoint")]
     NotLookedUp,
+    #[error("the shared folder has members, so it cannot be removed or replaced")]
+    HasMembers,
     #[error("unsupported flag")]
     BadFlags,
 }
@@ -83,6 +85,7 @@ impl FsError {
             FsError::WrongAnswer { .. } => libc::EIO,
             FsError::NotDirectory => libc::ENOTDIR,
             FsError::NotLookedUp => libc::ENOMEM,
+            FsError::HasMembers => libc::EBUSY,
             FsError::BadFlags => libc::EINVAL,
         }
     }

@@ -9,9 +9,9 @@ pub use pages::{Pages, PagesDropped};
 
 use bypass::CreateRate;
 use foldhash::HashMap;
+use kfs_base::bytes_lru::BytesLru;
 use kfs_client::StaleEntries;
 use pages::{KernelPages, PAGES_BYTES};
-use proto::bytes_lru::BytesLru;
 use proto::{Ino, Name};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};

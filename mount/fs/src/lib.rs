@@ -1,8 +1,8 @@
 //! The filesystem of one namespace as async functions: names, handles, caches, reads, write-back and locks. The FUSE
 //! layer, the commands and tests call it; it needs no kernel.
 //!
-//! [`Fs`] is a facade: `ops` implements its methods on top of components that own their state. `tests/tidy` lists which
-//! component may call which.
+//! [`Fs`] hands out components, as in `fs.files().read(..)`. Each owns its state, and holds only the lower components
+//! that it uses. `tests/tidy` lists which component may call which.
 //!
 //! # Invariants
 //!
@@ -16,56 +16,63 @@
 //!
 //! # Read first
 //!
-//! * `volume.rs`: the components and how they are connected.
-//! * `meta/local.rs`: how a change completes under a delegation.
+//! * `volume.rs`: the lower components and how they are connected.
+//! * `meta/changes.rs`: how a change completes under a delegation.
 //! * `write/writeback.rs`: the path of a write, from the buffer to the reply.
 
+mod attributes;
+mod cached;
 mod chunks;
 mod context;
+mod directories;
 pub mod disk_cache;
 pub mod error;
+mod files;
+mod flusher;
+mod handles;
 mod kernel;
 mod locks;
 mod locktable;
 mod lookahead;
 mod meta;
 mod metrics;
-mod ops;
+mod names;
+mod past;
+mod quota;
 mod read;
+mod saves;
+mod stats;
+mod ttl;
+mod usage;
 mod volume;
 mod write;
 
+pub use attributes::{Attributes, SetAttr, SetTime};
+pub use cached::{CachedView, MAX_PATH_DIRS};
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
+pub use directories::{DirEntry, Directories, unless_removed};
+pub use files::{COPIED_HERE_BYTES, CreateHow, Files, OpenHow, Opened, WriteHow};
+pub use flusher::{Flusher, Unsent};
 pub use kernel::{Kernel, KernelInvalidation, Pages, ROOT};
 pub use locks::LockCall;
 pub use metrics::MemoryCacheStatus;
-pub use ops::{
-    COPIED_HERE_BYTES, CreateHow, DirEntry, KernelTtl, NewNode, OpenHow, Opened, SetAttr, SetTime, Stat, Statfs,
-    Unsent, WriteHow, acl_kind,
-};
-pub use ops::{PAST_TTL, Past, PastFile, unless_removed};
+pub use names::{Names, NewNode};
+pub use past::{PAST_TTL, Past, PastFile};
 pub use read::Seek;
+pub use stats::{Caller, Stat, acl_kind};
+pub use ttl::KernelTtl;
+pub use usage::{Statfs, Usage};
 
-use crate::disk_cache::DiskCache;
-use crate::error::FsError;
-use context::{Context, call};
-use kernel::KernelCache;
-use kfs_client::{Client, Reply, WaitLimit};
-use ops::{AccessTimes, Handles, LastStatfs, Saves};
-use proto::message::{Attr, FileKind, Outcome, View};
+use context::call;
+use error::FsError;
+use handles::HandleNumbers;
+use kfs_client::{Client, Invalidation, WaitLimit};
+use proto::message::{Attr, FileKind, Mark, View};
 use proto::{Ino, Name};
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use tokio::sync::broadcast::error::RecvError;
 use volume::Volume;
-
-/// The calling process's identity, which determines the owner of new inodes.
-#[derive(Clone, Copy, Debug)]
-pub struct Caller {
-    pub uid: u32,
-    pub gid: u32,
-    /// Permission bits to clear on new inodes.
-    pub umask: u32,
-}
 
 /// One namespace, or a directory of it, as a filesystem. Clones share it.
 #[derive(Clone)]
@@ -74,103 +81,151 @@ pub struct Fs {
 }
 
 struct Inner {
-    root: Ino,
-    /// The root directory's attributes at mount time.
-    root_attr: Attr,
     volume: Volume,
-    kernel: Arc<KernelCache>,
-    handles: Handles,
-    accessed: AccessTimes,
-    statfs: LastStatfs,
-    saves: Saves,
+    cached: Arc<CachedView>,
+    attributes: Arc<Attributes>,
+    names: Arc<Names>,
+    files: Files,
+    directories: Arc<Directories>,
+    usage: Arc<Usage>,
+    flusher: Flusher,
 }
 
 impl Fs {
-    /// The filesystem, if it still exists. Background tasks hold weak references, so that they do not keep an unused
-    /// filesystem alive.
-    fn upgrade(fs: &Weak<Inner>) -> Option<Fs> {
-        fs.upgrade().map(|inner| Fs { inner })
-    }
-
     /// Opens the filesystem rooted at `path` in the client's namespace. Success means that the server has accepted the
     /// login and found the directory. Must be called inside a tokio runtime, which then runs the background tasks.
     pub async fn open_root(client: Client, config: FsConfig, path: &Path, timeout: &WaitLimit) -> Result<Fs, FsError> {
         use std::os::unix::ffi::OsStrExt;
-        let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, timeout).await?, "getattr")?;
+        let mut attr: Attr = call(&client, View::Getattr { ino: client.root() }, timeout).await?.outcome;
         for part in path.as_os_str().as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty()) {
             let dir = attr.ino;
-            attr = entry(call(&client, View::Lookup { dir, name: Name::new(part)? }, timeout).await?, "lookup")?;
+            attr = call(&client, View::Lookup { dir, name: Name::new(part)? }, timeout).await?.outcome;
             client.names().note(dir, part, attr.ino, attr.kind);
         }
         if attr.kind != FileKind::Dir {
             return Err(FsError::NotDirectory);
         }
-        Ok(Fs::assemble(client, config, attr, None, Handles::default()))
+        Ok(Fs::assemble(client, config, attr, None, 0))
     }
 
-    fn assemble(client: Client, config: FsConfig, attr: Attr, beside: Option<&Fs>, handles: Handles) -> Fs {
-        let mount_root = beside.map_or(attr.ino, |fs| fs.inner.root);
-        let context = Arc::new(Context::new(client, config));
-        let kernel = Arc::new(KernelCache::new(mount_root, context.runtime().clone()));
-        let fs = Fs {
-            inner: Arc::new(Inner {
-                root: attr.ino,
-                root_attr: attr,
-                volume: Volume::new(context, &kernel, beside.map(Fs::volume)),
-                kernel,
-                handles,
-                accessed: AccessTimes::default(),
-                statfs: LastStatfs::default(),
-                saves: Saves::default(),
-            }),
-        };
+    /// The whole namespace of `client`, using this filesystem's content cache and write buffer. Its root keeps its own
+    /// inode number. Each `generation`, from 1, has its own handle numbers.
+    pub async fn open_beside(&self, client: Client, config: FsConfig, generation: u64) -> Result<Fs, FsError> {
+        let timeout = client.patience().bounded(client.timeout());
+        let root = call(&client, View::Getattr { ino: client.root() }, &timeout).await?.outcome;
+        if let Some(times) = self.client().requests().recorded_times() {
+            client.requests().record_times(times);
+        }
+        Ok(Fs::assemble(client, config, root, Some(self), generation))
+    }
+
+    fn assemble(client: Client, config: FsConfig, root: Attr, beside: Option<&Fs>, generation: u64) -> Fs {
+        let volume = Volume::new(client, config, root, beside.map(|fs| &fs.inner.volume));
+        let numbers = HandleNumbers::of_generation(generation);
+        let cached = Arc::new(CachedView::new(&volume));
+        let attributes = Arc::new(Attributes::new(&volume));
+        let names = Arc::new(Names::new(&volume, cached.clone()));
+        let files = Files::new(&volume, cached.clone(), attributes.clone(), names.clone(), numbers.clone());
+        let directories = Arc::new(Directories::new(&volume, names.clone(), numbers));
+        let usage = Arc::new(Usage::new(&volume, directories.clone()));
+        let flusher = Flusher::new(&volume);
+        let fs =
+            Fs { inner: Arc::new(Inner { volume, cached, attributes, names, files, directories, usage, flusher }) };
         fs.watch_invalidations();
+        fs.inner.volume.start();
         fs
     }
 
-    pub fn client(&self) -> &Client {
-        self.volume().context().client()
+    pub fn names(&self) -> &Names {
+        &self.inner.names
     }
 
-    /// The disk cache, if the mount has one.
-    pub fn tier(&self) -> Option<&DiskCache> {
-        self.config().tier.as_deref()
+    pub fn attributes(&self) -> &Attributes {
+        &self.inner.attributes
+    }
+
+    pub fn files(&self) -> &Files {
+        &self.inner.files
+    }
+
+    pub fn directories(&self) -> &Directories {
+        &self.inner.directories
+    }
+
+    pub fn usage(&self) -> &Arc<Usage> {
+        &self.inner.usage
+    }
+
+    pub fn flusher(&self) -> &Flusher {
+        &self.inner.flusher
+    }
+
+    pub fn cached(&self) -> &CachedView {
+        &self.inner.cached
+    }
+
+    pub fn at(self, mark: Mark, timeout: &WaitLimit) -> Past<'_> {
+        Past::new(self, mark, timeout)
+    }
+
+    /// Returns the source of TTLs for an operation's results. Call it before the operation reads anything.
+    pub fn showing(&self) -> KernelTtl {
+        KernelTtl::new(self.clone())
+    }
+
+    pub fn client(&self) -> &Client {
+        self.inner.volume.context.client()
     }
 
     /// Sets the receiver of kernel cache invalidations. Only the first call has an effect.
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
-        self.inner.kernel.attach(kernel);
+        self.inner.volume.kernel.attach(kernel);
         let inner = Arc::downgrade(&self.inner);
-        self.client().set_forgetter(Box::new(move |forget, done| {
-            if let Some(fs) = Fs::upgrade(&inner) {
-                fs.inner.kernel.invalidate(forget, done);
+        self.client().lease_state().set_kernel_invalidator(Box::new(move |forget, done| {
+            if let Some(inner) = inner.upgrade() {
+                inner.volume.kernel.invalidate(forget, done);
             }
         }));
     }
 
-    /// The root directory's number, as callers of these functions see it.
-    pub fn root(&self) -> u64 {
-        ROOT
-    }
-
     pub fn config(&self) -> &FsConfig {
-        self.volume().context().config()
+        self.inner.volume.context.config()
     }
 
-    /// The inode that a kernel inode number refers to.
-    fn ino(&self, ino: u64) -> Ino {
-        self.inner.kernel.ino(ino)
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.inner.volume.context.runtime()
     }
 
-    fn volume(&self) -> &Volume {
-        &self.inner.volume
+    pub fn mounted_dir(&self) -> Ino {
+        self.inner.volume.context.root()
     }
-}
 
-/// Extracts the attributes from an `Entry` reply.
-fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
-    match reply.outcome {
-        Outcome::Entry(attr) => Ok(attr),
-        _ => Err(FsError::WrongAnswer { op }),
+    pub fn is_whole_namespace(&self) -> bool {
+        self.mounted_dir() == self.client().root()
+    }
+
+    /// Whether no call, handle or unsent change needs this filesystem.
+    pub fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.inner) == 1
+            && !self.files().has_handles()
+            && !self.directories().has_handles()
+            && self.flusher().unsent().is_empty()
+    }
+
+    fn watch_invalidations(&self) {
+        let mut invalidations = self.client().lease_state().invalidations();
+        // A weak reference, so that this task does not keep an unused filesystem alive.
+        let inner = Arc::downgrade(&self.inner);
+        proto::task::spawn_on(self.runtime(), async move {
+            loop {
+                let invalidation = match invalidations.recv().await {
+                    Ok(invalidation) => invalidation,
+                    Err(RecvError::Lagged(_)) => Invalidation::All,
+                    Err(RecvError::Closed) => return,
+                };
+                let Some(inner) = inner.upgrade() else { return };
+                inner.volume.invalidate(invalidation);
+            }
+        });
     }
 }

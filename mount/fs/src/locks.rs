@@ -15,14 +15,11 @@ use crate::context::Context;
 use crate::error::FsError;
 use crate::kernel::KernelCache;
 use crate::locktable::{Availability, RequestGuard};
-use crate::meta::Meta;
+use crate::meta::Changes;
 use crate::write::{File, FileHandle, Writer};
-use bytes::Bytes;
 use kfs_client::{CallError, FirstResponse, Reply, Submitted, WaitLimit};
 use proto::locks::Held;
-use proto::message::{
-    Lease, Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Outcome, Refusal,
-};
+use proto::message::{Lease, Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position};
 use std::sync::Arc;
@@ -52,14 +49,14 @@ impl LockCall {
 pub struct Locks {
     context: Arc<Context>,
     kernel: Arc<KernelCache>,
-    meta: Arc<Meta>,
+    changes: Arc<Changes>,
     writer: Arc<Writer>,
     wal: wal::WalGate,
 }
 
 impl Locks {
-    pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, meta: Arc<Meta>, writer: Arc<Writer>) -> Locks {
-        Locks { context, kernel, meta, writer, wal: wal::WalGate::default() }
+    pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, changes: Arc<Changes>, writer: Arc<Writer>) -> Locks {
+        Locks { context, kernel, changes, writer, wal: wal::WalGate::default() }
     }
 
     /// Acquires or converts a lock through the handle with this number.
@@ -89,10 +86,7 @@ impl Locks {
                     None => {
                         let request = LockRequest::new(self, number, handle, lock);
                         let op = Op::Lock(LockOp::Lock { ino: file.ino(), lock, wait });
-                        match request
-                            .wait_for_reply(self.context.client().submit(op, Bytes::new()), wait, timeout)
-                            .await
-                        {
+                        match request.wait_for_reply(self.context.client().requests().submit(op), wait, timeout).await {
                             // No lock was granted, so retry. `check_locks` reports earlier locks that were lost.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
                             reply => request.record_reply(reply)?.version,
@@ -109,7 +103,7 @@ impl Locks {
                     let unbounded = WaitLimit::for_ever();
                     let fresh = self.kernel.drop_stale_pages(file.ino(), version, &unbounded);
                     // Pages stay locked while their read or write waits for the bandwidth limit.
-                    return timeout.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
+                    return timeout.wait_while(fresh, || self.context.client().content().throttle_ticks()).await?;
                 }
                 // Releasing another thread's abandoned lock may release this lock too, so acquire it again.
                 file.locks().wait_idle(timeout).await?;
@@ -151,17 +145,14 @@ impl Locks {
         // A close releases its locks in the background.
         handle.file().locks().wait_idle(timeout).await?;
         let (ino, lock) = (handle.ino(), call.lock(mode));
-        if let Some(session) = self.context.client().lock_session(ino)
+        if let Some(session) = self.context.client().handles().lock_session(ino)
             && self.context.leases().is_delegated(&Lease::Content(ino))
             && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
             return Ok(holder);
         }
         let op = Op::Lock(LockOp::Test { ino, lock });
-        match self.context.client().call(op, Bytes::new(), timeout).await?.outcome {
-            Outcome::Holder(holder) => Ok(holder),
-            _ => Err(FsError::WrongAnswer { op: "getlk" }),
-        }
+        Ok(self.context.client().requests().ask(op, timeout).await?)
     }
 
     /// Releases a process's locks on a file that it closes.
@@ -185,9 +176,13 @@ impl Locks {
         let ino = handle.ino();
         handle.file().locks().with_owners(|owners| {
             let op = LockOp::Lock { ino, lock, wait: false };
-            let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), |version| {
-                let session =
-                    self.context.client().lock_session(ino).filter(|_| self.context.client().sends_at_once())?;
+            let done = self.changes.lock_locally(ino, op, self.loss_handler(ino), |version| {
+                let session = self
+                    .context
+                    .client()
+                    .handles()
+                    .lock_session(ino)
+                    .filter(|_| self.context.client().requests().sends_at_once())?;
                 match owners.find(&Held { session, lock }) {
                     Availability::Free => {}
                     Availability::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
@@ -238,10 +233,10 @@ impl Locks {
         }
         let submitted = self.submit_unlocks(file, owners, range);
         if !submitted.is_empty() {
-            self.context.client().count_wait();
+            self.context.client().requests().count_wait();
         }
         for submitted in submitted {
-            match self.context.client().wait(submitted, timeout).await? {
+            match self.context.client().requests().wait(submitted, timeout).await? {
                 // A lost session has released its locks already.
                 Ok(_) | Err(CallError::SessionLost) => {}
                 Err(error) => return Err(error.into()),
@@ -281,7 +276,7 @@ impl Locks {
     /// Records the end of a background lock request on the file.
     fn finish_background(&self, file: &Arc<File>) {
         file.locks().end_background();
-        self.writer.forget_if_done(file);
+        self.writer.files().forget_if_done(file);
     }
 
     /// Submits the unlocks, and returns those that did not complete locally. Other clients may see these locks until
@@ -292,7 +287,7 @@ impl Locks {
                 let op = LockOp::Unlock { ino: file.ino(), owner, range };
                 let is_done = table.has_capacity() && self.try_unlock_locally(file.ino(), op.clone());
                 table.remove(owner, range);
-                (!is_done).then(|| self.context.client().submit(Op::Lock(op), Bytes::new()))
+                (!is_done).then(|| self.context.client().requests().submit(Op::Lock(op)))
             };
             owners.into_iter().filter_map(submit).collect()
         })
@@ -300,8 +295,8 @@ impl Locks {
 
     /// Returns whether the unlock completed locally.
     fn try_unlock_locally(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
-        let decide = |_| Some(Ok((self.context.client().lock_session(ino)?, ())));
-        let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
+        let decide = |_| Some(Ok((self.context.client().handles().lock_session(ino)?, ())));
+        let done = self.changes.lock_locally(ino, op, self.loss_handler(ino), decide);
         matches!(done, Some(Ok(_)))
     }
 }
@@ -330,8 +325,8 @@ impl LockRequest {
         wait: bool,
         timeout: &WaitLimit,
     ) -> Result<Reply, FsError> {
-        self.locks.context.client().count_wait();
-        let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
+        self.locks.context.client().requests().count_wait();
+        let (session, number) = match self.locks.context.client().requests().wait(submitted.first(), timeout).await {
             Ok(FirstResponse::Answer(reply)) => return Ok((*reply)?),
             Ok(FirstResponse::Parked(session, number)) => (session, number),
             Err(error) => {
@@ -348,7 +343,7 @@ impl LockRequest {
             }
             Err(gave_up) => gave_up,
         };
-        self.locks.context.client().cancel(session, number);
+        self.locks.context.client().requests().cancel(session, number);
         match tokio::time::timeout(CANCEL_WAIT, &mut submitted).await {
             // If the grant came before the cancellation, the caller holds the lock.
             Ok(reply) => Ok(reply?),
@@ -368,9 +363,8 @@ impl LockRequest {
             // A flock conversion releases the old lock first, even if the new lock is refused.
             file.locks().with_owners(|owners| owners.remove(lock.owner, LockRange::WHOLE));
         }
-        let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = reply? else {
-            return Err(FsError::WrongAnswer { op: "setlk" });
-        };
+        let Reply { outcome: locked, session, .. } = reply?.typed::<Locked>()?;
+        let session = session.ok_or(FsError::WrongAnswer { op: "setlk" })?;
         // Locks of an earlier session must not be attributed to this session.
         self.locks.find_lost_locks(file);
         file.locks().with_owners(|owners| owners.add(lock, session, self.number, self.handle.lost_flag().clone()));
@@ -391,7 +385,7 @@ impl LockRequest {
                 match submitted.first().await {
                     FirstResponse::Answer(reply) => break *reply,
                     FirstResponse::Parked(session, number) => {
-                        locks.context.client().cancel(session, number);
+                        locks.context.client().requests().cancel(session, number);
                         cancelled = true;
                     }
                 }

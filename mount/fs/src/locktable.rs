@@ -7,10 +7,10 @@ mod owners;
 pub use owners::{Availability, LostFlag, RequestGuard};
 
 use crate::error::FsError;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use owners::Owners;
 use proto::SessionId;
-use proto::mutex::lock;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;

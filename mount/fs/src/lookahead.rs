@@ -12,7 +12,7 @@ pub use prefetch::ReadPattern;
 use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::error::FsError;
-use crate::meta::{Found, LookupOutcome, Meta};
+use crate::meta::{Changes, Found, LookupOutcome, Meta};
 use files::FilePrefetcher;
 use kfs_client::WaitLimit;
 use listings::ListingPrefetcher;
@@ -28,13 +28,21 @@ pub struct Lookahead {
     context: Arc<Context>,
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
+    changes: Arc<Changes>,
     listings: ListingPrefetcher,
     files: FilePrefetcher,
 }
 
 impl Lookahead {
-    pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
-        Lookahead { listings: ListingPrefetcher::default(), files: FilePrefetcher::default(), context, chunks, meta }
+    pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>, changes: Arc<Changes>) -> Lookahead {
+        Lookahead {
+            listings: ListingPrefetcher::default(),
+            files: FilePrefetcher::default(),
+            context,
+            chunks,
+            meta,
+            changes,
+        }
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.

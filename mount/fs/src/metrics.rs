@@ -1,6 +1,6 @@
 //! The hits and misses of the memory cache, for Prometheus and `kfs status`.
 
-use proto::metrics::Counter;
+use kfs_base::metrics::Counter;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static CACHE: Counter = Counter::new("kfs_mount_cache_reads_total", "result", "Chunk reads from the memory cache.");

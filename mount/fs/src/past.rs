@@ -2,17 +2,19 @@
 //!
 //! A purge invalidates no lease, so replies never enter the metadata cache. Only chunks are shared with live files.
 
-use super::acls::{acl_kind, acl_name};
-use super::attrs::Stat;
-use super::xattrs::is_listed;
+use crate::Fs;
+use crate::attributes::is_listed;
+use crate::cached::MAX_PATH_DIRS;
 use crate::chunks::READ_AHEAD_BYTES;
 use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
 use crate::meta::{PAGE_ENTRIES, page_view};
-use crate::{Fs, Seek, entry};
+use crate::read::Seek;
+use crate::stats::{Stat, acl_kind, acl_name};
 use bytes::{Bytes, BytesMut};
-use kfs_client::{ExtensionError, Reader, Reply, WaitLimit};
-use proto::message::{AclKind, Attr, Extension, FileKind, Listing, Mark, Op, Outcome, Refusal, Rights, View};
+use kfs_client::reply::{Extents, ReplyType, Xattrs};
+use kfs_client::{Reader, Reply, Request, WaitLimit};
+use proto::message::{AclKind, Attr, Extension, FileKind, Listing, Mark, Refusal, Rights, View};
 use proto::{Ino, Name};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,10 +22,7 @@ use tokio::time::Instant;
 /// How long a reply about the past is used. A purge or a revocation shows after this time.
 pub const PAST_TTL: Duration = Duration::from_secs(1);
 const PAGE_EXTENTS: u32 = 256;
-/// The most directories that a path can have.
-const MAX_DEPTH: usize = 2048;
-
-/// A filesystem at a mark, for one call.
+/// A filesystem at a mark, for one call. The filesystem is not idle while this exists.
 pub struct Past<'a> {
     fs: Fs,
     mark: Mark,
@@ -39,43 +38,27 @@ pub struct PastFile {
     fetched: Instant,
 }
 
-impl Fs {
-    pub fn at(self, mark: Mark, timeout: &WaitLimit) -> Past<'_> {
-        Past { fs: self, mark, timeout }
-    }
-
-    /// The names by which a program last reached a directory, from its own up to the namespace's root.
-    pub fn names_up_from(&self, dir: u64) -> Option<Vec<Name>> {
-        let (mut dir, mut names) = (self.ino(dir), Vec::new());
-        while dir != self.client().root() {
-            let (parent, name) = self.client().names().get(dir).filter(|_| names.len() < MAX_DEPTH)?;
-            names.push(name);
-            dir = parent;
-        }
-        Some(names)
-    }
-
-    pub async fn call_extended(&self, op: Op, extension: Extension, timeout: &WaitLimit) -> Result<Reply, FsError> {
-        self.client().call_extended(op, extension, timeout).await.map_err(|error| match error {
-            ExtensionError::Call(error) => error.into(),
-            _ => FsError::Unsupported("history before machine version 2"),
-        })
-    }
-}
-
 impl Past<'_> {
+    pub(crate) fn new(fs: Fs, mark: Mark, timeout: &WaitLimit) -> Past<'_> {
+        Past { fs, mark, timeout }
+    }
+
     /// Finds a live directory at the mark or, if it did not exist yet, the directory that had its name. The result is
     /// never outside the mount.
     pub async fn find_dir(&self, live: u64) -> Result<Attr, FsError> {
-        let (mut dir, mut names) = (self.fs.ino(live), Vec::new());
+        let (mut dir, mut names) = (self.fs.inner.volume.kernel.ino(live), Vec::new());
         let found = loop {
             match self.getattr(dir).await {
                 Ok(attr) if self.was_in_mount(&attr).await? => break attr,
                 Err(error) if !error.is(Refusal::Stale) && !error.is(Refusal::NotFound) => return Err(error),
                 _ => {}
             }
-            let above =
-                self.fs.client().names().get(dir).filter(|_| dir != self.fs.inner.root && names.len() < MAX_DEPTH);
+            let above = self
+                .fs
+                .client()
+                .names()
+                .get(dir)
+                .filter(|_| dir != self.fs.mounted_dir() && names.len() < MAX_PATH_DIRS);
             let (parent, name) = above.ok_or(FsError::refused(Refusal::NotFound))?;
             names.push(name);
             dir = parent;
@@ -95,50 +78,48 @@ impl Past<'_> {
     }
 
     pub async fn lookup(&self, dir: Ino, name: Name) -> Result<Attr, FsError> {
-        entry(self.view(View::Lookup { dir, name }).await?, "lookup")
+        Ok(self.view(View::Lookup { dir, name }).await?.outcome)
     }
 
     pub async fn getattr(&self, ino: Ino) -> Result<Attr, FsError> {
-        entry(self.view(View::Getattr { ino }).await?, "getattr")
+        Ok(self.view(View::Getattr { ino }).await?.outcome)
     }
 
     /// Attributes without a file's setuid, setgid and device number. A program or device that was removed for safety
     /// must not keep its privileges here.
     pub fn stat(&self, attr: &Attr) -> Stat {
-        let stat = self.fs.stored_stat(attr);
+        let stat = self.fs.inner.volume.stats.stored_stat(attr);
         Stat { mode: if attr.kind == FileKind::Dir { stat.mode } else { stat.mode & !0o6000 }, rdev: 0, ..stat }
     }
 
     /// The page after a directory offset.
     pub async fn list(&self, dir: Ino, offset: u64) -> Result<Listing, FsError> {
-        match self.view(page_view(dir, offset, PAGE_ENTRIES)).await?.outcome {
-            Outcome::Listing(page) if page.end || !page.entries.is_empty() => Ok(page),
+        match self.view::<Listing>(page_view(dir, offset, PAGE_ENTRIES)).await?.outcome {
+            page if page.end || !page.entries.is_empty() => Ok(page),
             _ => Err(FsError::WrongAnswer { op: "readdir" }),
         }
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, FsError> {
-        match self.view(View::Readlink { ino }).await?.outcome {
-            Outcome::Link(target) => Ok(self.fs.volume().context().decrypt_target(&target)?.into()),
-            _ => Err(FsError::WrongAnswer { op: "readlink" }),
-        }
+        let target = self.view(View::Readlink { ino }).await?.outcome;
+        Ok(self.fs.inner.volume.context.decrypt_target(&target)?.into())
     }
 
     pub async fn getxattr(&self, attr: &Attr, name: &[u8]) -> Result<Bytes, FsError> {
         if let Some(which) = acl_kind(name) {
-            return self.fs.shown_acl(attr, which);
+            return self.fs.inner.volume.stats.shown_acl(attr, which);
         }
         let found = self.xattrs(attr).await?.into_iter().find(|(stored, _)| stored == name);
         found.map(|(_, value)| value).ok_or(FsError::NoAttribute)
     }
 
-    /// See [`Fs::listxattr`].
+    /// See [`crate::Attributes::listxattr`].
     pub async fn listxattr(&self, attr: &Attr, trusted: bool) -> Result<Bytes, FsError> {
         let xattrs = self.xattrs(attr).await?;
         let mut names =
             Vec::from_iter(xattrs.iter().map(|(name, _)| &name[..]).filter(|name| is_listed(name, trusted)));
         for which in [AclKind::Access, AclKind::Default] {
-            names.extend(self.fs.shown_acl(attr, which).map(|_| acl_name(which)));
+            names.extend(self.fs.inner.volume.stats.shown_acl(attr, which).map(|_| acl_name(which)));
         }
         Ok(names.into_iter().flat_map(|name| [name, b"\0"].concat()).collect())
     }
@@ -146,33 +127,33 @@ impl Past<'_> {
     /// Fetches the extents from a byte offset on.
     pub async fn open(&self, ino: Ino, from: u64) -> Result<PastFile, FsError> {
         let Reply { outcome, payload, .. } = self.view(View::Extents { ino, from, limit: PAGE_EXTENTS }).await?;
-        if let Outcome::Extents { attr, extents: stored, end } = outcome {
-            self.fs.volume().chunks().cache_inline(&stored, &payload);
-            let mut extents = ExtentMap::default();
-            let known = from..extents.insert_page(from, &stored, end);
-            if !known.is_empty() {
-                return Ok(PastFile { ino, size: attr.size, extents, known, fetched: Instant::now() });
-            }
+        let Extents { attr, extents: stored, end } = outcome;
+        self.fs.inner.volume.chunks.cache_inline(&stored, &payload);
+        let mut extents = ExtentMap::default();
+        let known = from..extents.insert_page(from, &stored, end);
+        if known.is_empty() {
+            return Err(FsError::WrongAnswer { op: "read" });
         }
-        Err(FsError::WrongAnswer { op: "read" })
+        Ok(PastFile { ino, size: attr.size, extents, known, fetched: Instant::now() })
     }
 
     pub async fn read(&self, file: &mut PastFile, reader: Reader, offset: u64, len: u32) -> Result<Bytes, FsError> {
-        let (volume, end) = (self.fs.volume(), file.size.min(offset.saturating_add(len.into())));
+        let volume = &self.fs.inner.volume;
+        let end = file.size.min(offset.saturating_add(len.into()));
         let mut data = BytesMut::with_capacity(end.saturating_sub(offset) as usize);
         while offset + (data.len() as u64) < end {
             let parts = self.parts(file, offset + data.len() as u64, end).await?;
-            volume.chunks().load_all(&parts, Some(reader));
+            volume.chunks.load_all(&parts, Some(reader));
             // The kernel's reads grow while a program reads in sequence, and the read-ahead grows with them.
             let ahead =
-                (u64::from(len) * 64).min(end).min(READ_AHEAD_BYTES).min(volume.chunks().capacity_bytes() as u64 / 4);
-            let ahead = ahead.min(volume.client().max_read_ahead_bytes());
-            volume.chunks().load_all(&file.parts(end, end + ahead), None);
+                (u64::from(len) * 64).min(end).min(READ_AHEAD_BYTES).min(volume.chunks.capacity_bytes() as u64 / 4);
+            let ahead = ahead.min(self.fs.client().content().max_read_ahead_bytes());
+            volume.chunks.load_all(&file.parts(end, end + ahead), None);
             for part in parts {
                 match part {
                     Part::Hole { len } => data.resize(data.len() + len as usize, 0),
                     Part::Data(extent) => {
-                        data.extend_from_slice(&volume.reader().data(&extent, reader, false, self.timeout).await?);
+                        data.extend_from_slice(&volume.reader.data(&extent, reader, false, self.timeout).await?);
                     }
                 }
             }
@@ -204,19 +185,17 @@ impl Past<'_> {
         if !attr.has_xattrs {
             return Ok(Vec::new());
         }
-        let Outcome::Xattrs(stored) = self.view(View::Xattrs { ino: attr.ino }).await?.outcome else {
-            return Err(FsError::WrongAnswer { op: "getxattr" });
-        };
+        let stored: Xattrs = self.view(View::Xattrs { ino: attr.ino }).await?.outcome;
         let shown = stored.iter().filter(|(name, _)| &name[..] != Rights::CAPABILITY);
         shown
-            .map(|(name, value)| Ok((name.to_vec(), self.fs.volume().context().decrypt_xattr(value)?.into())))
+            .map(|(name, value)| Ok((name.to_vec(), self.fs.inner.volume.context.decrypt_xattr(value)?.into())))
             .collect()
     }
 
     pub async fn was_in_mount(&self, dir: &Attr) -> Result<bool, FsError> {
         let (mut ino, mut parent) = (dir.ino, dir.parent);
-        for _ in 0..MAX_DEPTH {
-            if ino == self.fs.inner.root || self.fs.is_whole_namespace() {
+        for _ in 0..MAX_PATH_DIRS {
+            if ino == self.fs.mounted_dir() || self.fs.is_whole_namespace() {
                 return Ok(true);
             }
             let Some(above) = parent.filter(|above| *above != ino) else { break };
@@ -225,8 +204,9 @@ impl Past<'_> {
         Ok(false)
     }
 
-    async fn view(&self, view: View) -> Result<Reply, FsError> {
-        self.fs.call_extended(Op::View(view), Extension::At { mark: self.mark, cache: false }, self.timeout).await
+    async fn view<T: ReplyType>(&self, view: View) -> Result<Reply<T>, FsError> {
+        let request = Request::from(view).with_modifier(Extension::At { mark: self.mark, cache: false });
+        Ok(self.fs.client().requests().call(request, self.timeout).await?.typed()?)
     }
 }
 

@@ -6,16 +6,18 @@
 //!
 //! Overwriting must work in a full namespace. Such a write waits for the server, which knows how much it adds.
 
-use crate::Fs;
+use crate::context::Context;
 use crate::error::FsError;
-use crate::meta::InodeReservation;
-use crate::read::Seek;
-use crate::write::FileHandle;
+use crate::locks::Locks;
+use crate::meta::{InodeReservation, Meta};
+use crate::read::{FileReader, Seek};
+use crate::write::{FileHandle, Writer};
 use kfs_client::{Reservation, WaitLimit};
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The backoff while other sessions may return reservations; 1.3 s in total.
@@ -23,15 +25,34 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(640);
 
 /// How a write without a reservation can proceed.
-pub(super) enum QuotaOutcome {
+pub enum QuotaOutcome {
     /// Quota is reserved for all or part of the write.
     Reserved(Reservation),
     /// This many bytes were written directly to the server.
     Written(u32),
 }
 
-impl Fs {
-    pub(super) async fn reserve_or_overwrite(
+/// Gets quota for the calls that have no reservation.
+pub struct Quota {
+    context: Arc<Context>,
+    meta: Arc<Meta>,
+    writer: Arc<Writer>,
+    locks: Arc<Locks>,
+    reader: Arc<FileReader>,
+}
+
+impl Quota {
+    pub fn new(
+        context: Arc<Context>,
+        meta: Arc<Meta>,
+        writer: Arc<Writer>,
+        locks: Arc<Locks>,
+        reader: Arc<FileReader>,
+    ) -> Quota {
+        Quota { context, meta, writer, locks, reader }
+    }
+
+    pub async fn reserve_or_overwrite(
         &self,
         handle: &FileHandle,
         (offset, appends): (u64, bool),
@@ -44,14 +65,14 @@ impl Fs {
         if !appends && let written @ 1.. = self.overwrite(handle, offset, data, timeout).await? {
             return Ok(QuotaOutcome::Written(written));
         }
-        match self.volume().client().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
+        match self.context.client().quota().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
             (Some(reservation), _) => Ok(QuotaOutcome::Reserved(reservation)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
     }
 
     /// Requests a quota reservation for one inode.
-    pub(super) async fn reserve_inode(&self, dir: Ino, timeout: &WaitLimit) -> Result<InodeReservation, FsError> {
+    pub async fn reserve_inode(&self, dir: Ino, timeout: &WaitLimit) -> Result<InodeReservation, FsError> {
         match self.reserve_exactly(dir, Resource::Inodes, 1, timeout).await {
             Ok(reservation) => Ok(reservation.map_or(InodeReservation::Missing, InodeReservation::Found)),
             // Try the create anyway: if the name exists, the program must get `EEXIST`.
@@ -61,27 +82,22 @@ impl Fs {
     }
 
     /// Fails if the quota is certainly too small to fill a range of a file.
-    pub(super) async fn check_quota_for(
-        &self,
-        ino: Ino,
-        range: Range<u64>,
-        timeout: &WaitLimit,
-    ) -> Result<(), FsError> {
-        let attr = self.volume().meta().attr(ino, timeout).await?;
+    pub async fn check_quota_for(&self, ino: Ino, range: Range<u64>, timeout: &WaitLimit) -> Result<(), FsError> {
+        let attr = self.meta.attr(ino, timeout).await?;
         let filled = attr.allocated.min(attr.size.saturating_sub(range.start));
         let bytes = (range.end - range.start).saturating_sub(filled) as usize;
         if bytes > 0 {
             self.reserve_exactly(ino, Resource::Bytes, bytes, timeout).await?.ok_or(FsError::QuotaExceeded)?;
             // A large range must not keep other clients from the quota.
-            if bytes > self.config().dirty_bytes {
-                self.client().free_surplus();
+            if bytes > self.context.config().dirty_bytes {
+                self.context.client().quota().free_surplus();
             }
         }
         Ok(())
     }
 
     /// Reserves the full `amount` of quota, or nothing.
-    pub(super) async fn reserve_exactly(
+    pub async fn reserve_exactly(
         &self,
         ino: Ino,
         of: Resource,
@@ -90,22 +106,21 @@ impl Fs {
     ) -> Result<Option<Reservation>, FsError> {
         let mut wait = INITIAL_RETRY_DELAY;
         let mut has_sent = of == Resource::Inodes;
-        let volume = self.volume();
         loop {
             // In the last attempt, the server disregards the sessions that have not answered.
             let is_last = wait > MAX_RETRY_DELAY;
-            let (reservation, more) = volume.client().ask_for_room(of, amount, is_last, timeout).await?;
+            let (reservation, more) = self.context.client().quota().ask_for_room(of, amount, is_last, timeout).await?;
             if let Some(reservation) = reservation.filter(|reservation| reservation.amount() == amount) {
                 return Ok(Some(reservation));
             }
-            if !has_sent && volume.writer().has_buffered_data() {
+            if !has_sent && self.writer.has_buffered_data() {
                 has_sent = true;
-                volume.writer().wait_all_sent(timeout).await?;
+                self.writer.wait_all_sent(timeout).await?;
                 continue;
             }
             // A truncation that waits on the server has freed nothing yet.
-            if let Some(file) = volume.writer().file(ino)
-                && volume.writer().wait_for_truncation(&file, timeout).await?
+            if let Some(file) = self.writer.files().get(ino)
+                && self.writer.wait_for_truncation(&file, timeout).await?
             {
                 continue;
             }
@@ -125,9 +140,8 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
-        let volume = self.volume();
-        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
-        let size = volume.meta().attr(handle.ino(), timeout).await?.size;
+        self.writer.wait_acknowledged(handle.file(), timeout).await?;
+        let size = self.meta.attr(handle.ino(), timeout).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];
@@ -152,15 +166,14 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<usize, FsError> {
-        let volume = self.volume();
-        let check_locks = || volume.locks().session_for_write(handle);
-        let refused = match volume.writer().write_through(handle, offset, data, check_locks, timeout).await {
+        let check_locks = || self.locks.session_for_write(handle);
+        let refused = match self.writer.write_through(handle, offset, data, check_locks, timeout).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
-        let hole = volume.reader().seek_in_range(handle, offset..end, Seek::Hole, timeout).await?;
+        let hole = self.reader.seek_in_range(handle, offset..end, Seek::Hole, timeout).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
-        volume.writer().write_through(handle, offset, &data[..len], check_locks, timeout).await.map(|()| len)
+        self.writer.write_through(handle, offset, &data[..len], check_locks, timeout).await.map(|()| len)
     }
 }

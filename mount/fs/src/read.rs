@@ -4,7 +4,7 @@ use crate::chunks::Chunks;
 use crate::context::{Context, Extent, Part};
 use crate::error::FsError;
 use crate::lookahead::{Lookahead, ReadPattern};
-use crate::meta::{Mapped, Meta};
+use crate::meta::{Changes, Mapped, Meta};
 use crate::write::{File, FileHandle, Writer};
 use bytes::{Bytes, BytesMut};
 use kfs_client::{Reader, WaitLimit, part};
@@ -64,6 +64,7 @@ pub struct FileReader {
     context: Arc<Context>,
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
+    changes: Arc<Changes>,
     writer: Arc<Writer>,
     lookahead: Arc<Lookahead>,
 }
@@ -73,10 +74,11 @@ impl FileReader {
         context: Arc<Context>,
         chunks: Arc<Chunks>,
         meta: Arc<Meta>,
+        changes: Arc<Changes>,
         writer: Arc<Writer>,
         lookahead: Arc<Lookahead>,
     ) -> FileReader {
-        FileReader { context, chunks, meta, writer, lookahead }
+        FileReader { context, chunks, meta, changes, writer, lookahead }
     }
 
     /// Reads up to `len` bytes for the handle with this number and access pattern.
@@ -150,7 +152,7 @@ impl FileReader {
         timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
         self.writer.wait_acknowledged(handle.file(), timeout).await?;
-        self.meta.wait_for_extent_changes(handle.ino(), timeout).await?;
+        self.changes.wait_for_extent_changes(handle.ino(), timeout).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
             let Mapped { size, parts, .. } =
@@ -195,7 +197,7 @@ impl FileReader {
 
     fn locate_offline(&self, file: &File, offset: u64, len: u32) -> Option<Located> {
         let (overlay, end) = file.offline_overlay(offset, len.into());
-        let (size, parts) = self.meta.last_content(file.ino(), offset, offset.saturating_add(len.into()))?;
+        let (size, parts) = self.changes.last_content(file.ino(), offset, offset.saturating_add(len.into()))?;
         Some(Located::Layered(PendingWrites { overlay, end, batch_progress: file.batch_progress() }, size, parts))
     }
 
@@ -212,7 +214,7 @@ impl FileReader {
         loop {
             // The file may be truncated again meanwhile, and later writes must not be overlaid on the earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { MAX_EXTENT_CHANGE_WAITS } {
-                if !self.meta.wait_for_extent_changes(file.ino(), timeout).await? {
+                if !self.changes.wait_for_extent_changes(file.ino(), timeout).await? {
                     break;
                 }
                 written = self.pending_writes(file, offset, len, timeout).await?;

@@ -11,13 +11,12 @@
 mod abandon;
 mod batch;
 mod budget;
-mod closes;
 mod delegated;
 mod dirty;
-mod failed;
 mod file;
 mod flush;
 mod handle;
+mod open_files;
 mod prefault;
 mod through;
 mod upload;
@@ -25,18 +24,14 @@ mod writeback;
 
 pub use file::{File, Pending, Progress};
 pub use handle::FileHandle;
+pub use open_files::OpenFiles;
 pub use writeback::WriteAttempt;
 
 use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::kernel::KernelCache;
-use crate::locktable::LockTable;
-use crate::meta::Meta;
+use crate::meta::{Changes, Meta};
 use budget::Budget;
-use closes::Closes;
-use proto::mutex::lock;
-use proto::{Ino, SessionId};
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::futures::Notified;
 use upload::UploadSlots;
@@ -47,10 +42,9 @@ pub struct Writer {
     context: Arc<Context>,
     kernel: Arc<KernelCache>,
     chunks: Arc<Chunks>,
-    locktable: Arc<LockTable>,
     meta: Arc<Meta>,
-    files: Files,
-    closes: Closes,
+    changes: Arc<Changes>,
+    files: Arc<OpenFiles>,
     budget: Budget,
     dirty_files: Mutex<DirtyFiles>,
     uploads: UploadSlots,
@@ -61,65 +55,25 @@ impl Writer {
         context: Arc<Context>,
         kernel: Arc<KernelCache>,
         chunks: Arc<Chunks>,
-        locktable: Arc<LockTable>,
         meta: Arc<Meta>,
+        changes: Arc<Changes>,
         sibling: Option<&Writer>,
     ) -> Writer {
         Writer {
-            files: Files::default(),
-            closes: Closes::default(),
+            files: Arc::new(OpenFiles::new(context.clone(), kernel.clone())),
             budget: sibling.map_or_else(|| Budget::new(context.config().dirty_bytes), |other| other.budget.sibling()),
             dirty_files: Mutex::default(),
             uploads: UploadSlots::default(),
             context,
             kernel,
             chunks,
-            locktable,
             meta,
+            changes,
         }
     }
 
-    /// The session that holds a lock on the file, if any.
-    pub fn locked_in(&self, ino: Ino) -> Option<SessionId> {
-        self.files.get(ino)?.locks().session()
-    }
-
-    /// Counts a new handle of a file, and adds the file to the table if necessary.
-    pub fn acquire_file(&self, ino: Ino) -> Arc<File> {
-        let mut open = lock(&self.files.open);
-        let file = open.entry(ino).or_insert_with(|| {
-            self.context.client().set_open(ino);
-            self.kernel.file_opened(ino);
-            Arc::new(File::new(ino, self.locktable.new_inode()))
-        });
-        file.state().handles += 1;
-        file.clone()
-    }
-
-    /// Undoes one call of [`Self::acquire_file`].
-    pub fn release_file(&self, file: &Arc<File>) {
-        file.state().handles -= 1;
-        self.forget_if_done(file);
-    }
-
-    /// Removes the file from the table once it has no handle, unacknowledged write or background unlock. Until then,
-    /// the next open must find the same state to wait for them.
-    pub fn forget_if_done(&self, file: &Arc<File>) {
-        let mut open = lock(&self.files.open);
-        let mut state = file.state();
-        if state.writers == 0 && state.is_clean() && std::mem::take(&mut state.is_unfinished) {
-            self.closes.schedule();
-        }
-        if state.is_clean() {
-            state.unsent_access = None;
-        }
-        let done = state.handles == 0 && state.is_clean() && file.locks().is_idle();
-        if done && open.get(&file.ino).is_some_and(|known| Arc::ptr_eq(known, file)) {
-            open.remove(&file.ino);
-            drop(state);
-            self.context.client().set_closed(file.ino);
-            self.kernel.file_closed(file.ino);
-        }
+    pub fn files(&self) -> &Arc<OpenFiles> {
+        &self.files
     }
 
     /// Resolves when buffer space is next released.
@@ -133,30 +87,5 @@ impl Writer {
 
     pub fn has_buffered_data(&self) -> bool {
         self.budget.used() > 0
-    }
-
-    /// The file, if it is open or has unacknowledged writes.
-    pub fn file(&self, ino: Ino) -> Option<Arc<File>> {
-        self.files.get(ino)
-    }
-
-    pub fn all_files(&self) -> Vec<Arc<File>> {
-        self.files.all()
-    }
-}
-
-/// The table of open files.
-#[derive(Default)]
-struct Files {
-    open: Mutex<BTreeMap<Ino, Arc<File>>>,
-}
-
-impl Files {
-    fn get(&self, ino: Ino) -> Option<Arc<File>> {
-        lock(&self.open).get(&ino).cloned()
-    }
-
-    fn all(&self) -> Vec<Arc<File>> {
-        lock(&self.open).values().cloned().collect()
     }
 }

@@ -1,14 +1,16 @@
-//! The inodes that exist only in a mount: `/Shared`, its directory per owner, and the links that lead to it.
+//! The inodes that exist only in a mount: the directory of all shares, one per owner, and the links that lead there.
+//!
+//! That directory is the unlisted `/.kfs-shared`. `/Shared` is a symlink to it, so people find it and walks stay out.
 
-use kfs_engines::remote::place::{ALIAS, SHARED};
+use kfs_base::mutex::lock;
+use kfs_engines::remote::place::ALIAS;
 use kfs_fs::{DirEntry, Owners, ROOT, Stat};
 use proto::message::{Attr, Cursor, FileKind, ShareInfo, UserName};
-use proto::mutex::lock;
 use proto::{Ino, Name, Time};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// The inode number of `/Shared`. Virtual inodes have numbers in namespace 0, which no user has.
+/// The directory of all shares. Virtual inodes have numbers in namespace 0, which no user has.
 pub const SHARED_DIR: u64 = 2;
 /// The first inode number of the symlinks to `/Shared`. A link's number encodes its target, because the kernel caches
 /// targets by inode.
@@ -22,14 +24,18 @@ pub fn is_virtual(ino: u64) -> bool {
     ino != ROOT && Ino(ino).namespace().0 == 0
 }
 
-/// The link to [`SHARED_DIR`] from `depth` directories below the root, where it is called `shared_dir_name`.
-pub fn link(depth: u64, shared_dir_name: &str) -> u64 {
-    FIRST_LINK + 2 * depth + u64::from(shared_dir_name == ALIAS)
+/// The link to [`SHARED_DIR`] from `depth` directories below the root.
+pub fn link(depth: u64) -> u64 {
+    FIRST_LINK + depth
+}
+
+/// Whether the inode is `/Shared`, or another symlink to the directory of all shares.
+pub fn is_shared_link(ino: u64) -> bool {
+    (FIRST_LINK..FIRST_OWNER).contains(&ino)
 }
 
 pub fn target(ino: u64) -> Option<String> {
-    let number = (FIRST_LINK..FIRST_OWNER).contains(&ino).then(|| (ino - FIRST_LINK) as usize)?;
-    Some("../".repeat(number / 2) + [SHARED, ALIAS][number % 2])
+    is_shared_link(ino).then(|| "../".repeat((ino - FIRST_LINK) as usize) + ALIAS)
 }
 
 pub struct Directories {
@@ -98,6 +104,7 @@ impl Directories {
     }
 
     pub fn entry(&self, name: &[u8], ino: u64, offset: u64) -> DirEntry {
-        DirEntry { name: name.to_vec(), ino, kind: FileKind::Dir, offset, stat: Some(self.stat(ino)) }
+        let stat = self.stat(ino);
+        DirEntry { name: name.to_vec(), ino, kind: stat.kind, offset, stat: Some(stat) }
     }
 }

@@ -7,22 +7,23 @@ mod names;
 mod original;
 mod views;
 
+pub use names::pin_share;
 pub use views::is_past;
 
-use super::dirs::Links;
+use super::folders::{Folders, hide_link_count};
 use super::router::Entry;
 use super::volumes::Volumes;
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Fs, PAST_TTL, Past, PastFile, Seek, Stat};
 use names::{Names, Sources};
 use original::Original;
-use proto::bytes_lru::BytesLru;
-use proto::message::{Attr, Cursor, FileKind, Refusal, When};
-use proto::mutex::lock;
+use proto::message::{Attr, Cursor, FileKind, Refusal};
 use proto::{Ino, Name, NamespaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -43,8 +44,7 @@ const FIRST_VERSION_NUMBER: u64 = 1 << 52;
 
 pub struct HistoryDirs {
     volumes: Arc<Volumes>,
-    /// The user's links to shares. Set with the option `share_dirs`.
-    links: Option<Arc<Links>>,
+    folders: Arc<Folders>,
     views: Mutex<Views>,
     names: Names,
     /// Cached attributes by inode number, with the time of the reply.
@@ -77,10 +77,10 @@ struct Node<'a> {
 }
 
 impl HistoryDirs {
-    pub fn new(volumes: Arc<Volumes>, links: Option<Arc<Links>>) -> HistoryDirs {
+    pub fn new(volumes: Arc<Volumes>, folders: Arc<Folders>) -> HistoryDirs {
         HistoryDirs {
             volumes,
-            links,
+            folders,
             views: Mutex::default(),
             names: Names::default(),
             attrs: Mutex::new(BytesLru::new(ATTRS_BYTES)),
@@ -130,7 +130,7 @@ impl HistoryDirs {
         let node = self.node(number, timeout).await?;
         let owners = node.live.config().owners;
         let Some(state) = &node.view.state else {
-            let live = node.live.getattr(node.view.live_dir, timeout).await?;
+            let live = node.live.attributes().getattr(node.view.live_dir, timeout).await?;
             // An unprivileged mount shows only what its user may read anyway.
             let uid = if owners.keep_numbers { live.uid } else { owners.uid };
             return Ok((Stat { ino: number, mode: 0o500, uid, nlink: 1, covering: None, ..live }, Duration::ZERO));
@@ -139,7 +139,7 @@ impl HistoryDirs {
         if node.ino != state.root {
             return Ok((stat, PAST_TTL));
         }
-        if owners.keep_numbers && stat.uid != node.live.getattr(node.view.live_dir, timeout).await?.uid {
+        if owners.keep_numbers && stat.uid != node.live.attributes().getattr(node.view.live_dir, timeout).await?.uid {
             stat.mode &= 0o700;
         }
         Ok((stat, Duration::ZERO))
@@ -285,19 +285,19 @@ impl HistoryDirs {
     async fn sources<'a>(&self, history_dir: &'a Node<'_>) -> Result<Sources<'a>, FsError> {
         let namespace = history_dir.view.namespace;
         let original = Original::of(&self.volumes, namespace, history_dir.timeout).await?;
-        let has_share_dirs = !namespace.is_share() && self.links.as_ref().is_some_and(|links| links.has_shares());
-        Ok(Sources { live: &history_dir.live, original, has_share_dirs })
+        let has_folders = !namespace.is_share() && self.folders.may_exist();
+        Ok(Sources { live: &history_dir.live, original, has_folders })
     }
 
-    /// The attributes of an entry of a past directory. A link to a share stays a symlink if the share lacks that
-    /// version.
+    /// The attributes of an entry of a past directory. A folder stays a symlink if its share lacks that version.
     async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
         let timeout = dir.timeout;
-        if let Some((links, when)) = self.shares_in(&dir.view)
+        if let Some(when) = dir.view.when_in_shares()
             && let Some(state) = &dir.view.state
-            && let Some(namespace) = links.share_in_past(dir.past()?, name, &attr, timeout).await?
+            && let Some(namespace) = self.folders.share_in_past(dir.past()?, &attr, timeout).await?
             && let Some(mark) =
-                names::find_mark(&self.volumes.open(namespace, timeout).await?, &state.name, when, timeout).await?
+                names::find_mark(self.volumes.open(namespace, timeout).await?.client(), &state.name, when, timeout)
+                    .await?
         {
             timeout.renew();
             let share = Some(SharePart { link: (dir.ino, name.clone()), namespace, mark });
@@ -307,15 +307,10 @@ impl HistoryDirs {
         self.cache_attr(dir, attr)
     }
 
-    /// The links to shares and the version to show in them, if this past tree shows such links as directories.
-    fn shares_in<'a>(&self, view: &'a View) -> Option<(&Links, &'a When)> {
-        self.links.as_deref().zip(view.state.as_ref()?.in_shares.as_ref()).filter(|_| view.share.is_none())
-    }
-
     fn stat(&self, beside: &Node<'_>, number: u64, attr: &Attr) -> Result<Stat, FsError> {
         let mut stat = Stat { ino: number, ..beside.past()?.stat(attr) };
-        if let Some((links, _)) = self.shares_in(&beside.view) {
-            links.hide_link_count(&mut stat);
+        if stat.kind == FileKind::Dir && beside.view.when_in_shares().is_some() {
+            hide_link_count(&mut stat);
         }
         Ok(stat)
     }
@@ -324,7 +319,7 @@ impl HistoryDirs {
         let (view, ino) = lock(&self.views).find(number).ok_or(FsError::refused(Refusal::Stale))?;
         self.names.hold(&view);
         let live = self.volumes.open(view.namespace, timeout).await?;
-        if live.client().is_login_refused() {
+        if live.client().health().is_login_refused() {
             return Err(CallError::ShutOut.into());
         }
         let past = match view.source() {

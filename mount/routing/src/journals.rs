@@ -15,10 +15,10 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Opens a share with the home client's journal settings. Journals of earlier mounts are replayed first, even if this
 /// mount keeps no journal.
 pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalConfig>) -> Result<Client, AccountError> {
-    if let (None, Some(journals)) = (home.journal_config(), journals) {
+    if let (None, Some(journals)) = (home.recovery().journal_config(), journals) {
         settle(home, share, journals).await?;
     }
-    home.open_share(share.namespace, home.journal_config().cloned()).await
+    home.open_share(share.namespace, home.recovery().journal_config().cloned()).await
 }
 
 /// Periodically replays shares' orphaned journals. Sets `replayed` once those from before the start are handled.
@@ -44,7 +44,7 @@ pub async fn watch(
                     tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
                     settled = None;
                     // Without the share's keys, this mount cannot have written to it.
-                    is_complete &= home.share_keys(share).is_err();
+                    is_complete &= home.account().share_keys(share).is_err();
                 }
             }
         }
@@ -77,7 +77,7 @@ pub async fn settle_all(home: &Client, shares: &[ShareInfo], journals: &JournalC
         return Ok(());
     }
     // Without a share's keys, this mount cannot have written to it.
-    for share in shares.iter().filter(|share| may_have_journals(share) && home.share_keys(share).is_ok()) {
+    for share in shares.iter().filter(|share| may_have_journals(share) && home.account().share_keys(share).is_ok()) {
         let context = || format!("cannot replay the journal of the share {:?}", share.name);
         if let Some(unsaved) = settle(home, share, journals).await.with_context(context)? {
             return Err(unsaved.into());
@@ -94,11 +94,11 @@ pub async fn settle(
     journals: &JournalConfig,
 ) -> Result<Option<io::Error>, AccountError> {
     let (keys, client, config, is_former) =
-        (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
+        (home.account().share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
     let needs_replay = spawn_blocking(move || {
-        let is_left = client.has_orphaned_journals(&keys, &config);
+        let is_left = client.recovery().has_orphaned_journals(&keys, &config);
         if is_left && is_former {
-            client.abandon_journals(&keys, &config)?;
+            client.recovery().abandon_journals(&keys, &config)?;
         }
         io::Result::Ok(is_left && !is_former)
     });
@@ -107,9 +107,9 @@ pub async fn settle(
         result => return Ok(result.err()),
     }
     let (client, waited) = (home.open_share(share.namespace, Some(journals.clone())).await?, home.timeout());
-    client.drain(waited).await;
-    let is_done = client.unanswered().is_empty();
-    let unsaved = client.save_conflicts().await.err();
+    client.durability().drain(waited).await;
+    let is_done = client.durability().unanswered().is_empty();
+    let unsaved = client.durability().save_conflicts().await.err();
     client.close().await;
     if is_done { Ok(unsaved) } else { Err(ConnectError::Left { error: CallError::TimedOut { waited } }.into()) }
 }

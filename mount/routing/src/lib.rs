@@ -12,18 +12,19 @@
 //!
 //! * `router.rs`: which filesystem serves a call.
 //! * `volumes.rs`: how shares are opened and closed.
+//! * `folders.rs`: how a share appears in its owner's home.
 //! * `history.rs`: how `.kfs-history` shows the past.
 
 mod directory;
-mod dirs;
+mod folders;
 mod history;
 pub mod journals;
-mod past_links;
 mod router;
+mod shared_links;
 mod source;
 mod volumes;
 
-pub use directory::is_virtual;
+pub use directory::{is_shared_link, is_virtual};
 pub use history::{is_past, past_attr_ttl};
 pub use router::{Entry, RouteError, Router};
 pub use source::{close, enter};

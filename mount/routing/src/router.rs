@@ -1,23 +1,22 @@
 //! Decides which filesystem of a mount serves an inode, and joins them under `/Shared` and `.kfs-history`.
 //!
-//! Only lookups and attribute reads open a share. The kernel sends one of those before any other call on a path.
+//! Only lookups, calls on attributes and `opendir` open a share. One of those precedes any other call on a path.
 
 use super::directory::{self, Directories, MAX_LINK_DEPTH, SHARED_DIR, is_virtual};
-use super::dirs::{Links, Place, SearchRange, ShareDirs, is_redirect};
+use super::folders::{Folders, Place, share_with_root};
 use super::history::{HISTORY_DIR, HistoryDirs, is_past};
-use super::past_links::{PastLinks, is_past_link};
+use super::shared_links::{SharedLinks, is_numbered};
 use super::volumes::Volumes;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use kfs_engines::remote::is_moved;
 use kfs_engines::remote::place::{ALIAS, SHARED, is_link_target, is_visible, link_target};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, DirEntry, Fs, ROOT, Stat};
-use kfs_sys::options::MountOptions;
 use kfs_sys::syscall;
 use proto::message::{FileKind, Refusal, RenameHow, ShareInfo};
-use proto::mutex::lock;
-use proto::{Ino, Name, NamespaceId};
+use proto::{Name, NamespaceId};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,17 +30,16 @@ pub struct Router {
     volumes: Arc<Volumes>,
     directories: Directories,
     history: HistoryDirs,
-    past_links: PastLinks,
-    /// Shows links to shares as directories. Set with the option `share_dirs`.
-    dirs: Option<ShareDirs>,
+    links: SharedLinks,
+    folders: Arc<Folders>,
     scope: Scope,
-    /// Whether the root's listing includes `/Shared`.
-    lists_shares: bool,
+    /// The thread that has just removed `/Shared`; see [`Router::unlink`].
+    remover: Mutex<Option<u32>>,
     /// For [`Scope::Linked`]: the shares whose link has been read.
     linked: Mutex<BTreeSet<NamespaceId>>,
 }
 
-/// Which shares a mount shows.
+/// Which shares a mount shows below `/Shared`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     All,
@@ -70,19 +68,25 @@ pub enum RouteError {
 }
 
 impl Router {
-    pub fn new(volumes: Arc<Volumes>, &MountOptions { hide_shares, share_dirs, .. }: &MountOptions) -> Router {
+    pub fn new(volumes: Arc<Volumes>) -> Router {
         let (root, client) = (volumes.root(), volumes.root().client());
         let scope = match root.is_whole_namespace() {
-            _ if client.namespace().is_share() || client.pinned().is_some() => Scope::None,
+            _ if client.namespace().is_share() || client.requests().pinned().is_some() => Scope::None,
             true => Scope::All,
             false => Scope::Linked,
         };
         let directories = Directories::new(root.config().owners, client.now());
-        let links = (share_dirs && scope != Scope::None).then(|| Arc::new(Links::new(volumes.clone())));
-        let dirs = links.clone().map(|links| ShareDirs::new(volumes.clone(), links));
-        let (history, lists_shares) = (HistoryDirs::new(volumes.clone(), links), scope == Scope::All && !hide_shares);
-        let past_links = PastLinks::default();
-        Router { history, past_links, dirs, volumes, directories, scope, lists_shares, linked: Mutex::default() }
+        let folders = Arc::new(Folders::new(volumes.clone()));
+        Router {
+            history: HistoryDirs::new(volumes.clone(), folders.clone()),
+            links: SharedLinks::default(),
+            folders,
+            volumes,
+            directories,
+            scope,
+            remover: Mutex::default(),
+            linked: Mutex::default(),
+        }
     }
 
     pub fn history(&self) -> &HistoryDirs {
@@ -90,11 +94,22 @@ impl Router {
     }
 
     pub fn readable(&self, ino: u64) -> Result<Fs, RouteError> {
-        let namespace = self.namespace(ino);
-        self.volumes.get(namespace).ok_or_else(|| match self.volumes.is_accessible(namespace) {
-            true => RouteError::Closed,
-            false => RouteError::Denied,
+        let namespace = self.volumes.namespace(ino);
+        self.volumes.get(namespace).ok_or_else(|| {
+            // The kernel's second attempt must open the share.
+            self.folders.listing.end();
+            if self.volumes.is_accessible(namespace) { RouteError::Closed } else { RouteError::Denied }
         })
+    }
+
+    /// The inode's filesystem. It opens a closed share.
+    pub async fn open(&self, ino: u64, timeout: &WaitLimit) -> Result<Fs, FsError> {
+        self.volumes.open(self.volumes.namespace(ino), timeout).await
+    }
+
+    /// Whether the inode has no extended attributes for the thread `tid`, and no open filesystem to say so.
+    pub fn lacks_xattrs(&self, ino: u64, tid: u32) -> bool {
+        is_virtual(ino) || self.folders.is_unopened(ino, tid)
     }
 
     pub fn writable(&self, ino: u64) -> Result<Fs, RouteError> {
@@ -106,10 +121,17 @@ impl Router {
             .ok_or(RouteError::ReadOnly)
     }
 
-    /// The filesystem for a rename, link or copy. Both inodes must be in one namespace.
+    /// The filesystem for a link or copy. Both inodes must be in one namespace.
     pub fn writable_from(&self, from: u64, to: u64) -> Result<Fs, RouteError> {
         let fs = self.writable(to)?;
-        if self.namespace(from) == self.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
+        if self.volumes.namespace(from) == self.volumes.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
+    }
+
+    /// The filesystem for a rename. The source must be writable too, because `mv` answers `EXDEV` by copying it and
+    /// then deleting what it can.
+    pub fn for_rename(&self, from_dir: u64, to_dir: u64) -> Result<Fs, RouteError> {
+        self.writable(from_dir)?;
+        self.writable(to_dir)
     }
 
     /// The filesystem for a `mkdir`. Refuses the name of `/Shared` while the user has current or former shares, so that
@@ -127,7 +149,7 @@ impl Router {
 
     /// The inode's filesystem if that is open, else the mount's root, which knows none of its handles.
     pub fn nearest(&self, ino: u64) -> Fs {
-        self.volumes.get(self.namespace(ino)).unwrap_or_else(|| self.volumes.root().clone())
+        self.volumes.get(self.volumes.namespace(ino)).unwrap_or_else(|| self.volumes.root().clone())
     }
 
     /// Looks a name up for the thread `tid`; `real` does that in one filesystem.
@@ -144,24 +166,21 @@ impl Router {
             return Box::pin(self.history.lookup(dir, name, tid, timeout)).await;
         }
         if is_virtual(dir) {
-            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, timeout)).await;
+            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, tid, timeout)).await;
         }
-        if self.leads_to_shares(dir, name) && !Box::pin(self.is_real(dir, name, timeout)).await? {
-            return Box::pin(self.lookup_shared_dir(dir, name, timeout)).await;
+        if self.is_virtual_name((dir, name), timeout).await? {
+            return Box::pin(self.lookup_shared_dir(dir, name, tid, timeout)).await;
         }
-        let fs = self.volumes.open(self.namespace(dir), timeout).await?;
+        let fs = self.open(dir, timeout).await?;
         let kernel_ttl = fs.showing();
-        let stat = found(match self.dirs_at(&[(dir, name)]) {
-            Some(dirs) => Box::pin(dirs.or_last_known((dir, name), real(fs))).await,
-            None => real(fs).await,
-        })?;
+        let stat = found(real(fs).await)?;
         if stat.is_none() && name == HISTORY_DIR {
             return Box::pin(self.lookup_history(dir, tid, timeout)).await;
         }
-        if let (Some(dirs), Some(Stat { kind: FileKind::Symlink, ino, .. })) = (&self.dirs, &stat)
-            && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, timeout)).await?
+        if let Some(Stat { kind: FileKind::Symlink, ino, .. }) = &stat
+            && let Some(root) = Box::pin(self.folders.root_at((dir, name), *ino, timeout)).await?
         {
-            let (root, attr_ttl) = Box::pin(self.open_share_dir(root, timeout)).await?;
+            let (root, attr_ttl) = Box::pin(self.folder_stat(root, tid, timeout)).await?;
             return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: kernel_ttl.name(dir, name) });
         }
         let stat = stat.map(|stat| self.adjusted(stat));
@@ -170,18 +189,20 @@ impl Router {
     }
 
     /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
-    pub async fn getattr(&self, ino: u64, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
+    pub async fn getattr(&self, ino: u64, tid: u32, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         if is_virtual(ino) {
             return Ok((self.virtual_stat(ino)?, VIRTUAL_TTL));
         }
-        if let Some(stat) = self.dirs.as_ref().and_then(|dirs| dirs.offline_stat(ino)) {
+        if let Some(share) = share_with_root(ino)
+            && let Some(stat) = Box::pin(self.folders.unopened_stat(share, tid, timeout)).await
+        {
             return Ok((stat, Duration::ZERO));
         }
-        let fs = self.volumes.open(self.namespace(ino), timeout).await?;
+        let fs = self.open(ino, timeout).await?;
         let kernel_ttl = fs.showing();
         let stat = match ino == ROOT || ino == fs.client().root().0 {
-            true => fs.mountpoint(timeout).await?,
-            false => fs.getattr_in_use(ino, timeout).await?,
+            true => fs.attributes().mountpoint(timeout).await?,
+            false => fs.files().getattr_in_use(ino, timeout).await?,
         };
         let ttl = kernel_ttl.attributes(&stat);
         Ok((self.adjusted(stat), ttl))
@@ -189,29 +210,29 @@ impl Router {
 
     /// One filesystem's attributes, as the mount shows them.
     pub fn adjusted(&self, mut stat: Stat) -> Stat {
-        if let Some(dirs) = &self.dirs {
-            dirs.adjust_stat(&mut stat);
-        }
+        self.folders.adjust_stat(&mut stat);
         stat
     }
 
     pub fn generation(&self, ino: u64) -> u64 {
-        self.dirs.as_ref().map_or(0, |dirs| dirs.generation(ino))
+        self.folders.generation(ino)
     }
 
-    /// Whether the next lookup of a new symlink may find a directory.
-    pub fn may_become_dir(&self, target: &[u8]) -> bool {
-        self.dirs.is_some() && is_link_target(target)
+    /// Removing `/Shared` succeeds, so that a mirror of the root does. It stays, except in that thread's next lookup,
+    /// because `tar` removes a name until it can create it.
+    pub async fn unlink(&self, fs: &Fs, place: Place<'_>, tid: u32, timeout: &WaitLimit) -> Result<(), FsError> {
+        if self.is_virtual_name(place, timeout).await? {
+            *lock(&self.remover) = Some(tid);
+            return Ok(());
+        }
+        fs.names().unlink(place.0, place.1, timeout).await
     }
 
     pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, timeout: &WaitLimit) -> Result<(), FsError> {
-        match self.dirs_at(&[place]) {
-            Some(dirs) => Box::pin(dirs.rmdir(place, timeout)).await,
-            None => fs.rmdir(place.0, place.1, timeout).await,
-        }
+        self.folders.rmdir(fs, place, timeout).await
     }
 
-    /// Renames an entry, which may be a share's directory. `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
+    /// Renames an entry, which may be a folder. `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
     pub async fn rename(
         &self,
         fs: &Fs,
@@ -220,15 +241,19 @@ impl Router {
         whiteout: Option<Caller>,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let stored = || async move {
-            match whiteout {
-                Some(who) => fs.rename_with_whiteout(who, from, to, how, timeout).await,
-                None => fs.rename(from, to, how, timeout).await,
-            }
-        };
-        match self.dirs_at(&[from, to]) {
-            Some(dirs) => Box::pin(dirs.rename([from, to], how, stored(), timeout)).await,
-            None => stored().await,
+        if self.is_virtual_name(from, timeout).await? {
+            return Err(FsError::refused(Refusal::NotPermitted));
+        }
+        if self.volumes.namespace(from.0) != self.volumes.namespace(to.0) {
+            Box::pin(self.folders.check_removable(from, timeout)).await?;
+            return Err(FsError::refused(Refusal::CrossNamespace));
+        }
+        if how == RenameHow::Replace {
+            Box::pin(self.folders.clear_target(fs, [from, to], timeout)).await?;
+        }
+        match whiteout {
+            Some(who) => fs.names().rename_with_whiteout(who, from, to, how, timeout).await,
+            None => fs.names().rename(from, to, how, timeout).await,
         }
     }
 
@@ -237,30 +262,27 @@ impl Router {
     pub async fn were_deleted(&self, inos: &[u64]) -> bool {
         let fs = self.nearest(inos[0]);
         let is_root = |ino: &u64| *ino == ROOT || *ino == fs.client().root().0;
-        let is_lost = |ino: &u64| is_virtual(*ino) || fs.is_open_file(*ino);
-        if fs.client().pinned().is_some() || inos.iter().all(is_root) || inos.iter().any(is_lost) {
+        let is_lost = |ino: &u64| is_virtual(*ino) || fs.files().is_open_file(*ino);
+        if fs.client().requests().pinned().is_some() || inos.iter().all(is_root) || inos.iter().any(is_lost) {
             return false;
         }
         self.volumes.refresh().await;
         let origins = BTreeSet::from_iter(self.volumes.shares().iter().map(|share| share.origin));
-        !inos.iter().flat_map(|ino| fs.last_ancestors(*ino)).any(|ino| origins.contains(&ino))
+        !inos.iter().flat_map(|ino| fs.cached().last_ancestors(*ino)).any(|ino| origins.contains(&ino))
     }
 
     pub async fn readlink(&self, ino: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         if is_past(ino) {
             return Box::pin(self.history.readlink(ino, timeout)).await;
         }
-        if let Some(dirs) = self.dirs.as_ref().filter(|_| is_redirect(ino)) {
-            return dirs.redirect_target(ino);
-        }
-        if is_past_link(ino) {
-            return self.past_links.target(ino)?.ok_or(FsError::refused(Refusal::IsDirectory));
+        if is_numbered(ino) {
+            return self.links.target(ino)?.ok_or(FsError::refused(Refusal::IsDirectory));
         }
         if let Some(target) = directory::target(ino) {
             return Ok(target.into());
         }
-        let namespace = self.namespace(ino);
-        let target = self.volumes.open(namespace, timeout).await?.readlink(ino, timeout).await?;
+        let namespace = self.volumes.namespace(ino);
+        let target = self.volumes.open(namespace, timeout).await?.names().readlink(ino, timeout).await?;
         if self.scope == Scope::Linked && !namespace.is_share() && is_link_target(&target) {
             self.volumes.refresh().await;
             let shares = self.volumes.shares();
@@ -275,10 +297,11 @@ impl Router {
         open: (u64, u64),
         mut offset: u64,
         stats: bool,
+        tid: u32,
         timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         loop {
-            let mut entries = match self.all_entries(open, offset, stats, timeout).await {
+            let mut entries = match self.all_entries(open, offset, stats, tid, timeout).await {
                 Err(error) if error.is(Refusal::Stale) && Box::pin(self.were_deleted(&[open.0])).await => Vec::new(),
                 entries => entries?,
             };
@@ -297,10 +320,10 @@ impl Router {
     pub async fn fsyncdir(&self, (dir, handle): (u64, u64), timeout: &WaitLimit) -> Result<(), FsError> {
         let fs = self.nearest(dir);
         if dir != ROOT {
-            return fs.fsyncdir(handle, timeout).await;
+            return fs.directories().fsyncdir(handle, timeout).await;
         }
         self.volumes.fsync_all(timeout).await?;
-        fs.report_refusals(handle)
+        fs.directories().report_refusals(handle)
     }
 
     async fn all_entries(
@@ -308,6 +331,7 @@ impl Router {
         (dir, handle): (u64, u64),
         offset: u64,
         stats: bool,
+        tid: u32,
         timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         if is_past(dir) {
@@ -319,26 +343,29 @@ impl Router {
             }
             return Box::pin(self.list_virtual(dir, offset, timeout)).await;
         }
-        let fs = self.volumes.open(self.namespace(dir), timeout).await?;
-        let mut entries = fs.readdir(handle, offset, stats, timeout).await?;
-        if let Some(dirs) = &self.dirs {
-            Box::pin(dirs.adjust_listing(dir, &mut entries, timeout)).await?;
+        let fs = self.open(dir, timeout).await?;
+        let mut entries = fs.directories().readdir(handle, offset, stats, timeout).await?;
+        let has_folders = Box::pin(self.folders.adjust_listing(dir, &mut entries, timeout)).await?;
+        if has_folders && fs.client().requests().pinned().is_none() {
+            self.folders.listing.note(tid, offset);
         }
-        if dir == ROOT && offset < SHARED_DIR_OFFSET && self.lists_shares && !self.shown().is_empty() {
-            let top =
-                self.directories.entry(self.shared_dir_name(timeout).await?.as_bytes(), SHARED_DIR, SHARED_DIR_OFFSET);
+        if dir == ROOT
+            && offset < SHARED_DIR_OFFSET
+            && !self.shown().is_empty()
+            && self.is_virtual_name((ROOT, SHARED.as_bytes()), timeout).await?
+        {
+            let top = self.directories.entry(SHARED.as_bytes(), directory::link(0), SHARED_DIR_OFFSET);
             entries.insert(entries.partition_point(|entry| entry.offset < SHARED_DIR_OFFSET), top);
         }
         Ok(entries)
     }
 
-    /// Opens a share and returns its root's attributes, or `last` during an outage, because a failed lookup would make
-    /// the kernel drop the entry.
-    async fn open_share_dir(&self, last: Stat, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
+    /// A folder's attributes, or `last` during an outage, because a failed lookup would make the kernel drop the entry.
+    async fn folder_stat(&self, last: Stat, tid: u32, timeout: &WaitLimit) -> Result<(Stat, Duration), FsError> {
         let current = tokio::select! {
             biased;
-            current = self.getattr(last.ino, timeout) => Some(current),
-            () = self.volumes.root().until_offline() => None,
+            current = self.getattr(last.ino, tid, timeout) => Some(current),
+            () = self.volumes.root().cached().until_offline() => None,
         };
         current
             .filter(|current| !current.as_ref().is_err_and(FsError::is_silence))
@@ -346,39 +373,29 @@ impl Router {
     }
 
     async fn list_virtual(&self, dir: u64, offset: u64, timeout: &WaitLimit) -> Result<Vec<DirEntry>, FsError> {
-        if is_past_link(dir) {
-            return self.past_links.list(dir, offset, &self.directories, &self.shown());
+        if is_numbered(dir) {
+            return self.links.list(dir, offset, &self.directories, &self.shown());
         }
         let mut entries = self.directories.list(dir, offset, &self.shown());
         for entry in &mut entries {
             // A walk of the mount must not enter a share here that it will meet again.
-            if let Some(stat) = self.redirect(entry.ino, SearchRange::Far, timeout).await? {
+            if let Some(stat) = self.redirect(entry.ino, timeout).await? {
                 (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
             }
         }
         Ok(entries)
     }
 
-    async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &WaitLimit) -> Result<Option<Stat>, FsError> {
-        let Some(dirs) = &self.dirs else { return Ok(None) };
-        dirs.redirect(ino, reach, timeout).await?.map(|ino| self.virtual_stat(ino)).transpose()
+    /// The symlink that stands for `ino` in `/Shared/OWNER`, if that is a share with a folder in this mount.
+    async fn redirect(&self, ino: u64, timeout: &WaitLimit) -> Result<Option<Stat>, FsError> {
+        let Some(share) = share_with_root(ino) else { return Ok(None) };
+        let path = self.folders.path(share, timeout).await?;
+        timeout.renew();
+        self.links.link_to(&path).map(|link| self.virtual_stat(link)).transpose()
     }
 
     fn virtual_stat(&self, ino: u64) -> Result<Stat, FsError> {
-        match self.dirs.as_ref().filter(|_| is_redirect(ino)) {
-            Some(dirs) => Ok(self.directories.stat_with_target(ino, Some(&dirs.redirect_target(ino)?[..]))),
-            None if is_past_link(ino) => self.past_links.stat(ino, &self.directories),
-            None => Ok(self.directories.stat(ino)),
-        }
-    }
-
-    /// The `share_dirs` handler, if one of the names is a share's directory.
-    fn dirs_at(&self, places: &[Place<'_>]) -> Option<&ShareDirs> {
-        self.dirs.as_ref().filter(|dirs| places.iter().any(|place| dirs.is_at(*place)))
-    }
-
-    fn namespace(&self, ino: u64) -> NamespaceId {
-        if ino == ROOT { self.volumes.root().client().namespace() } else { Ino(ino).namespace() }
+        if is_numbered(ino) { self.links.stat(ino, &self.directories) } else { Ok(self.directories.stat(ino)) }
     }
 
     /// Whether the name stands for `/Shared`, provided that no real entry has it.
@@ -386,32 +403,31 @@ impl Router {
         match self.scope {
             Scope::None => false,
             Scope::All if dir == ROOT && name == SHARED.as_bytes() => true,
-            _ => name == ALIAS.as_bytes() && !self.namespace(dir).is_share(),
+            _ => name == ALIAS.as_bytes() && !self.volumes.namespace(dir).is_share(),
         }
+    }
+
+    async fn is_virtual_name(&self, (dir, name): Place<'_>, timeout: &WaitLimit) -> Result<bool, FsError> {
+        Ok(self.leads_to_shares(dir, name) && !Box::pin(self.is_real(dir, name, timeout)).await?)
     }
 
     /// Whether a stored entry has this name, and so hides the virtual one.
     async fn is_real(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<bool, FsError> {
         let root = self.volumes.root();
-        if root.client().is_offline() {
-            return Ok(self.shown().is_empty() || root.last_known(dir, name).is_some());
+        if root.client().health().is_offline() {
+            return Ok(self.shown().is_empty() || root.cached().last_known(dir, name).is_some());
         }
-        Ok(found(root.lookup_on_the_way(dir, name, timeout).await)?.is_some())
+        Ok(found(root.names().lookup_on_the_way(dir, name, timeout).await)?.is_some())
     }
 
-    async fn shared_dir_name(&self, timeout: &WaitLimit) -> Result<&'static str, FsError> {
-        let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), timeout).await?;
-        Ok(if is_free { SHARED } else { ALIAS })
-    }
-
-    async fn lookup_shared_dir(&self, dir: u64, name: &[u8], timeout: &WaitLimit) -> Result<Entry, FsError> {
-        if self.find(|shares| shares.first().map(|_| SHARED_DIR)).await.is_none() {
+    async fn lookup_shared_dir(&self, dir: u64, name: &[u8], tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
+        let was_removed = lock(&self.remover).take_if(|remover| *remover == tid).is_some();
+        if was_removed || self.find(|shares| shares.first().map(|_| SHARED_DIR)).await.is_none() {
             return Ok(Entry::default());
         }
-        let shared_dir_name = self.shared_dir_name(timeout).await?;
-        let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, timeout).await? {
-            0 if name == shared_dir_name.as_bytes() => SHARED_DIR,
-            depth => directory::link(depth, shared_dir_name),
+        let ino = match self.volumes.root().directories().depth(dir, MAX_LINK_DEPTH, timeout).await? {
+            0 if name == ALIAS.as_bytes() => SHARED_DIR,
+            depth => directory::link(depth),
         };
         // Any other directory can be moved to another depth.
         let name_ttl = if dir == ROOT { VIRTUAL_TTL } else { Duration::ZERO };
@@ -422,27 +438,27 @@ impl Router {
     /// only names that a lookup has not found. It is also absent in a mount of the past, which must not show later
     /// states.
     async fn lookup_history(&self, dir: u64, tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
-        if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
+        if self.volumes.root().client().requests().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
             return Ok(Entry::default());
         }
-        self.history.history_dir(self.namespace(dir), dir, timeout).await
+        self.history.history_dir(self.volumes.namespace(dir), dir, timeout).await
     }
 
-    async fn lookup_virtual(&self, dir: u64, name: &Name, timeout: &WaitLimit) -> Result<Entry, FsError> {
-        if is_past_link(dir) {
-            return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
+    async fn lookup_virtual(&self, dir: u64, name: &Name, tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
+        if is_numbered(dir) {
+            return self.uncached(self.links.lookup(dir, name, &self.directories, &self.shown())?);
         }
         if name.as_bytes() == HISTORY_DIR && !self.directories.children(dir, &self.shown()).contains_key(name) {
-            return self.uncached(Some(self.past_links.history_dir(dir)));
+            return self.uncached(Some(self.links.history_dir(dir)));
         }
         let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
             return Ok(Entry::default());
         };
-        if let Some(stat) = self.redirect(ino, SearchRange::Nearby, timeout).await? {
+        if let Some(stat) = self.redirect(ino, timeout).await? {
             // Any rename on the way to the directory changes the target.
             return Ok(Entry { stat: Some(stat), attr_ttl: VIRTUAL_TTL, name_ttl: Duration::ZERO });
         }
-        let (stat, attr_ttl) = self.getattr(ino, timeout).await?;
+        let (stat, attr_ttl) = self.getattr(ino, tid, timeout).await?;
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
     }
 

@@ -1,33 +1,34 @@
-//! Serves `.kfs-history` in `/Shared` and its owners' directories, which have no history of their own.
+//! The symlinks below `/Shared`: to the user's own folders, and to the shares' pasts.
 //!
-//! `.kfs-history/WHEN/NAME` is a symlink to `NAME/.kfs-history/WHEN`, so no share is opened here. Samba lists a past
-//! directory as empty unless its parent has that version too.
+//! `/Shared` and its owners' directories have no history of their own, but Samba lists a past directory as empty unless
+//! its parent has that version too. So their `.kfs-history/WHEN/NAME` is a symlink to `NAME/.kfs-history/WHEN`.
 
 use super::directory::Directories;
 use super::history::HISTORY_DIR;
 use bytes::Bytes;
 use foldhash::HashMap;
+use kfs_base::mutex::lock;
 use kfs_engines::history::when::Moment;
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Stat};
 use lru::LruCache;
 use proto::Name;
 use proto::message::{Cursor, Refusal, ShareInfo};
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Mutex;
 
-/// This module's inode numbers: in namespace 0, between the owners' directories and the symlinks of `share_dirs`.
+/// This module's inode numbers: in namespace 0, between the owners' directories and `.kfs-history`.
 const NUMBERS: Range<u64> = 1 << 30..1 << 31;
 const MAX_NODES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const TO_ROOT: &[u8] = b"../..";
 
-pub fn is_past_link(ino: u64) -> bool {
+pub fn is_numbered(ino: u64) -> bool {
     NUMBERS.contains(&ino)
 }
 
 #[derive(Default)]
-pub struct PastLinks(Mutex<Nodes>);
+pub struct SharedLinks(Mutex<Nodes>);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Node {
@@ -42,7 +43,15 @@ struct Nodes {
     issued: u64,
 }
 
-impl PastLinks {
+impl SharedLinks {
+    /// The symlink from an owner's directory to this path of the mount. `None` if the path is empty or too long.
+    pub fn link_to(&self, path: &[(u64, Name)]) -> Option<u64> {
+        let names = Vec::from_iter(std::iter::once(TO_ROOT).chain(path.iter().map(|(_, name)| name.as_bytes())));
+        let target = Bytes::from(names.join(&b'/'));
+        let fits = !path.is_empty() && target.len() < libc::PATH_MAX as usize;
+        fits.then(|| lock(&self.0).number(Node::Link { target }))
+    }
+
     /// The `.kfs-history` of a virtual directory.
     pub fn history_dir(&self, dir: u64) -> u64 {
         lock(&self.0).number(Node::History { dir })
@@ -104,7 +113,7 @@ impl PastLinks {
 
 impl Node {
     fn link(name: &Name, when: &Name) -> Node {
-        Node::Link { target: [&b"../.."[..], name.as_bytes(), HISTORY_DIR, when.as_bytes()].join(&b'/').into() }
+        Node::Link { target: [TO_ROOT, name.as_bytes(), HISTORY_DIR, when.as_bytes()].join(&b'/').into() }
     }
 }
 

@@ -14,7 +14,7 @@ pub async fn enter(home: &Client, path: &Path, journals: Option<&JournalConfig>)
     let parts = || path.iter().filter(|part| *part != "/");
     let names: Vec<Name> = parts().map(|part| Name::new(part.as_bytes())).collect::<Result<_, _>>()?;
     let find = async {
-        let mut shares = if names.is_empty() { Vec::new() } else { home.shares().await? };
+        let mut shares = if names.is_empty() { Vec::new() } else { home.account().shares().await? };
         if shares.is_empty() {
             return Ok(Place::Home);
         }

@@ -3,17 +3,19 @@
 //! An unused share costs only its entry in the list. A share that the user has lost is closed, and its unsent changes
 //! are saved as conflicts.
 
+use super::history::pin_share;
 use super::journals;
 use futures_util::future::join_all;
-use kfs_client::{
-    AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, WaitLimit, describe_inode,
-};
-use kfs_engines::remote::place::{is_visible, share_path};
+use kfs_base::mutex::lock;
+use kfs_client::{AccountError, BufferedWrite, CallError, Client, JournalConfig, LossMark, WaitLimit, describe_inode};
+use kfs_engines::history::when::Moment;
+use kfs_engines::remote::Tree;
+use kfs_engines::remote::place::{is_own, is_visible, share_path};
+use kfs_engines::remote::session::Session;
 use kfs_fs::error::FsError;
-use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
-use proto::NamespaceId;
-use proto::message::ShareInfo;
-use proto::mutex::lock;
+use kfs_fs::{Fs, FsConfig, Kernel, Owners, ROOT, Unsent};
+use proto::message::{Folder, ShareInfo};
+use proto::{Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,7 +34,9 @@ const LONG_IDLE: Duration = Duration::from_secs(600);
 const SHORT_IDLE: Duration = Duration::from_secs(3);
 /// With `offline_reads`, this many shares with cached names stay open however long they are idle.
 const KEPT_FOR_OFFLINE: usize = 128;
-const SETID_BITS: u32 = 0o6000;
+/// The pause after a registration of folders has failed. Each attempt may read the whole home.
+const REGISTRATION_RETRY: Duration = Duration::from_secs(300);
+pub const SETID_BITS: u32 = 0o6000;
 
 pub struct Volumes {
     root: Fs,
@@ -41,11 +45,15 @@ pub struct Volumes {
     /// The location of earlier mounts' journals, set even if this mount keeps no journal.
     journals: Option<JournalConfig>,
     kernel: OnceLock<Arc<dyn Kernel>>,
+    /// The time that a mount of the past shows.
+    at: OnceLock<Moment>,
     shares: Mutex<Arc<[ShareInfo]>>,
     /// Orders the updates of `shares`.
     refreshing: tokio::sync::Mutex<()>,
     is_outdated: AtomicBool,
     refreshed: Notify,
+    /// Locked while folders are being registered.
+    next_registration: Arc<tokio::sync::Mutex<Instant>>,
     slots: Mutex<BTreeMap<NamespaceId, Slot>>,
     openings: AtomicU64,
     /// Whether the journals that a killed mount has left for shares are sent.
@@ -63,9 +71,11 @@ struct Slot {
 /// A share's settings. Other users' numeric owners mean nothing here, and their setuid programs are not trusted.
 pub fn share_config(home: &FsConfig, share: &Client) -> FsConfig {
     let role = share.role();
+    // Root may set any group, but another machine's number must not admit a group of this one.
+    let every_gid = !(home.owners.keep_numbers && home.is_private);
     let owners = match share.keys().is_creator() {
         true => home.owners,
-        false => Owners { keep_numbers: false, every_uid: true, every_gid: true, ..home.owners },
+        false => Owners { keep_numbers: false, every_uid: true, every_gid, ..home.owners },
     };
     FsConfig {
         owners: Owners { umask: owners.umask | SETID_BITS, ..owners },
@@ -91,10 +101,12 @@ impl Volumes {
             home_fs: OnceCell::new(),
             journals,
             kernel: OnceLock::new(),
+            at: OnceLock::new(),
             shares: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
             is_outdated: AtomicBool::new(true),
             refreshed: Notify::new(),
+            next_registration: Arc::new(Instant::now().into()),
             slots: Mutex::default(),
             openings: AtomicU64::new(1),
             replayed: watch::Sender::new(true),
@@ -104,7 +116,7 @@ impl Volumes {
     /// Loads the user's shares, and follows them for as long as the runtime runs.
     pub async fn start(root: Fs, journals: Option<JournalConfig>) -> Arc<Volumes> {
         let volumes = Volumes::new(root, journals);
-        let mut changes = volumes.home().share_changes();
+        let mut changes = volumes.home().account().share_changes();
         volumes.refresh().await;
         let kept = volumes.clone();
         tokio::spawn(async move {
@@ -115,6 +127,13 @@ impl Volumes {
                     () = sleep(UPKEEP_INTERVAL) => if kept.needs_refresh() { kept.refresh().await },
                 }
                 kept.close_unused();
+            }
+        });
+        let registering = volumes.clone();
+        tokio::spawn(async move {
+            while !registering.root.client().namespace().is_share() {
+                registering.register_folders().await;
+                sleep(UPKEEP_INTERVAL).await;
             }
         });
         if let Some(config) = volumes.journals.clone() {
@@ -150,6 +169,16 @@ impl Volumes {
         self.root.set_kernel(self.kernel.get_or_init(|| kernel).clone());
     }
 
+    /// Makes the shares show the past that the root is pinned to. Call this before any is opened.
+    pub fn set_moment(&self, at: Moment) {
+        self.at.get_or_init(|| at);
+    }
+
+    /// The namespace of an inode that is not virtual.
+    pub fn namespace(&self, ino: u64) -> NamespaceId {
+        if ino == ROOT { self.root.client().namespace() } else { Ino(ino).namespace() }
+    }
+
     /// The last known list of shares, including unfinished and former ones.
     pub fn shares(&self) -> Arc<[ShareInfo]> {
         lock(&self.shares).clone()
@@ -163,12 +192,42 @@ impl Volumes {
     pub async fn refresh(&self) {
         let load = async {
             let _ordered = self.refreshing.lock().await;
-            let shares = self.home().shares().await.inspect_err(|error| tracing::debug!("cannot list shares: {error}"));
+            let shares = self
+                .home()
+                .account()
+                .shares()
+                .await
+                .inspect_err(|error| tracing::debug!("cannot list shares: {error}"));
             shares.map(|shares| *lock(&self.shares) = shares.into()).is_ok()
         };
-        let is_loaded = !self.home().is_offline() && timeout(REFRESH_TIMEOUT, load).await == Ok(true);
+        let is_loaded = !self.home().health().is_offline() && timeout(REFRESH_TIMEOUT, load).await == Ok(true);
         self.is_outdated.store(!is_loaded, Ordering::Relaxed);
         self.refreshed.notify_one();
+    }
+
+    /// Whether the server has yet to learn where the user's folder for this share is.
+    pub fn is_unregistered(&self, share: &ShareInfo) -> bool {
+        share.folder == Folder::Unknown && is_own(share, self.home().root())
+    }
+
+    /// Registers the folders of the shares that 0.1 has made, or waits for the attempt that is running.
+    pub async fn register_folders(self: &Arc<Self>) {
+        let mut next = self.next_registration.clone().lock_owned().await;
+        if !self.has_unregistered() || Instant::now() < *next || self.home().health().is_offline() {
+            return;
+        }
+        let volumes = self.clone();
+        // A task, so that an interrupted caller does not end the search.
+        let attempt = self.root.runtime().spawn(async move {
+            if let Err(error) = Box::pin(register(volumes.home())).await {
+                tracing::warn!("cannot register the shared folders, so some may appear as symlinks for now: {error:#}");
+            }
+            volumes.refresh().await;
+            if volumes.has_unregistered() {
+                *next = Instant::now() + REGISTRATION_RETRY;
+            }
+        });
+        let _ = attempt.await;
     }
 
     /// The namespace's filesystem, if it is open.
@@ -201,10 +260,10 @@ impl Volumes {
         all.retain(|fs| {
             let client = fs.client();
             !client.namespace().is_share()
-                || client.role().can_write() && !client.is_login_refused()
-                || !fs.unsent().is_empty()
+                || client.role().can_write() && !client.health().is_login_refused()
+                || !fs.flusher().unsent().is_empty()
         });
-        join_all(all.iter().map(|fs| fs.fsync_all(timeout))).await.into_iter().collect::<Result<(), _>>()?;
+        join_all(all.iter().map(|fs| fs.flusher().fsync_all(timeout))).await.into_iter().collect::<Result<(), _>>()?;
         let mut replayed = self.replayed.subscribe();
         // The channel cannot close: `self` holds the sender.
         timeout.wait(async { drop(replayed.wait_for(|is_done| *is_done).await) }).await?;
@@ -213,7 +272,7 @@ impl Volumes {
 
     /// Saves the rejected changes as conflicts, including those that closed shares have left in their journals.
     pub async fn save_conflicts(&self) -> anyhow::Result<()> {
-        let saved = join_all(self.all().iter().map(|fs| fs.client().save_conflicts())).await;
+        let saved = join_all(self.all().iter().map(|fs| fs.client().durability().save_conflicts())).await;
         saved.into_iter().collect::<Result<(), _>>()?;
         match &self.journals {
             Some(config) => journals::settle_all(self.home(), &self.shares(), config).await,
@@ -225,28 +284,33 @@ impl Volumes {
     pub async fn has_orphaned_journals(&self) -> anyhow::Result<bool> {
         let Some(journals) = &self.journals else { return Ok(false) };
         // Wait for the replay lock, because a journal that another client is replaying does not appear orphaned.
-        let _turn = self.home().turn(journals).await?;
+        let _turn = self.home().recovery().turn(journals).await?;
         let (home, dir) = (self.home().clone(), journals.dir.clone());
-        Ok(!tokio::task::spawn_blocking(move || home.left_journals(&dir)).await??.is_empty())
+        Ok(!tokio::task::spawn_blocking(move || home.recovery().left_journals(&dir)).await??.is_empty())
     }
 
     pub fn unsent(&self) -> Vec<Unsent> {
-        let mut all = self.root.unsent();
+        let mut all = self.root.flusher().unsent();
         for fs in self.open_shares() {
             let path = self.path(&fs);
-            all.extend(
-                fs.unsent().into_iter().map(|unsent| Unsent { what: format!("{} in {path:?}", unsent.what), ..unsent }),
-            );
+            let unsent = fs.flusher().unsent().into_iter();
+            all.extend(unsent.map(|unsent| Unsent { what: format!("{} in {path:?}", unsent.what), ..unsent }));
         }
         all
     }
 
-    /// [`Client::failed_calls`] of the home and of all shares, including closed ones.
+    /// [`kfs_client::Requests::failed_calls`] of the home and of all shares, including closed ones.
     pub fn failed_calls(&self) -> Vec<String> {
-        let mut all = self.root.client().failed_calls();
+        let mut all = self.root.client().requests().failed_calls();
         for share in self.shares().iter().filter(|share| share.namespace != self.root.client().namespace()) {
             let path = String::from_utf8_lossy(&share_path(share)).into_owned();
-            all.extend(self.home().failed_calls_in(share.namespace).iter().map(|call| format!("{call} in {path:?}")));
+            all.extend(
+                self.home()
+                    .requests()
+                    .failed_calls_in(share.namespace)
+                    .iter()
+                    .map(|call| format!("{call} in {path:?}")),
+            );
         }
         all
     }
@@ -264,8 +328,8 @@ impl Volumes {
     /// At an unmount: a session that the server refuses can never upload its buffers, so they become conflicts.
     pub async fn save_refused(&self) {
         let _ = timeout(self.home().timeout(), self.wait_for_closing()).await;
-        for fs in self.all().iter().filter(|fs| fs.client().is_login_refused()) {
-            self.save(fs, fs.take_buffered_writes(), false).await;
+        for fs in self.all().iter().filter(|fs| fs.client().health().is_login_refused()) {
+            self.save(fs, fs.flusher().take_buffered_writes(), false).await;
         }
     }
 
@@ -304,13 +368,19 @@ impl Volumes {
         let client = journals::open(self.home(), &share, self.journals.as_ref()).await.map_err(|error| {
             tracing::warn!("cannot open the share {:?} of {}: {error}", share.name, share.owner);
             match error {
-                AccountError::Request(ExtensionError::Call(error)) => error,
+                AccountError::Request(error) => error,
                 AccountError::Connect(_) => CallError::TimedOut { waited: self.home().timeout() },
                 _ => CallError::ShutOut,
             }
         })?;
         let config = share_config(self.root.config(), &client);
-        let opened = self.root.open_beside(client.clone(), config, self.openings.fetch_add(1, Ordering::Relaxed)).await;
+        let open = async {
+            if let (Some(at), Some(mark)) = (self.at.get(), self.root.client().requests().pinned()) {
+                pin_share(&client, at, mark).await?;
+            }
+            self.root.open_beside(client.clone(), config, self.openings.fetch_add(1, Ordering::Relaxed)).await
+        };
+        let opened = open.await;
         match (&opened, self.kernel.get()) {
             (Ok(fs), Some(kernel)) => fs.set_kernel(kernel.clone()),
             (Ok(_), None) => {}
@@ -319,12 +389,16 @@ impl Volumes {
         opened
     }
 
+    fn has_unregistered(&self) -> bool {
+        self.shares().iter().any(|share| self.is_unregistered(share))
+    }
+
     /// Whether to reload the list of shares. A refused login means that a share was revoked, even if the announcement
     /// was lost.
     fn needs_refresh(&self) -> bool {
         let is_suspect = self.is_outdated.load(Ordering::Relaxed)
-            || self.open_shares().iter().any(|fs| fs.client().is_login_refused());
-        is_suspect && !self.home().is_login_refused()
+            || self.open_shares().iter().any(|fs| fs.client().health().is_login_refused());
+        is_suspect && !self.home().health().is_login_refused()
     }
 
     /// Starts closing revoked and idle shares.
@@ -335,7 +409,7 @@ impl Volumes {
         let mut kept_for_offline = 0;
         for (rank, (namespace, slot)) in by_use.into_iter().enumerate() {
             let is_revoked = !self.is_accessible(*namespace);
-            let has_names = slot.open.as_ref().is_some_and(|(fs, _)| fs.has_offline_names());
+            let has_names = slot.open.as_ref().is_some_and(|(fs, _)| fs.cached().has_offline_names());
             if has_names && !is_revoked && kept_for_offline < KEPT_FOR_OFFLINE {
                 kept_for_offline += 1;
                 continue;
@@ -343,8 +417,12 @@ impl Volumes {
             let limit = if rank < KEPT_OPEN { LONG_IDLE } else { SHORT_IDLE };
             let is_due = |(fs, used): &mut (Fs, Instant)| {
                 // The next `kfs flush` must still find a failed write.
-                let is_idle = || fs.is_idle() && !fs.losses().has_unreported() && fs.client().lost_changes() == 0;
-                is_revoked || used.elapsed() > limit && is_idle() && !self.home().is_offline()
+                let is_idle = || {
+                    fs.is_idle()
+                        && !fs.flusher().losses().has_unreported()
+                        && fs.client().durability().check(LossMark::LOGIN).is_ok()
+                };
+                is_revoked || used.elapsed() > limit && is_idle() && !self.home().health().is_offline()
             };
             let Ok(gate) = slot.gate.clone().try_lock_owned() else { continue };
             let Some((fs, _)) = slot.open.take_if(is_due) else { continue };
@@ -361,8 +439,8 @@ impl Volumes {
     }
 
     async fn abandon(&self, fs: &Fs) {
-        fs.losses().take_unreported().iter().for_each(|what| self.inherit_loss(fs, what));
-        let buffered = fs.take_buffered_writes();
+        fs.flusher().losses().take_unreported().iter().for_each(|what| self.inherit_loss(fs, what));
+        let buffered = fs.flusher().take_buffered_writes();
         fs.client().clone().close().await;
         self.save(fs, buffered, true).await;
     }
@@ -372,9 +450,13 @@ impl Volumes {
         let (config, client) = (self.journals.clone(), fs.client().clone());
         let saving = tokio::task::spawn_blocking(move || {
             let config = config?;
-            let lost = if buffered.is_empty() { BTreeSet::new() } else { client.abandon_writes(&buffered, &config) };
+            let lost = if buffered.is_empty() {
+                BTreeSet::new()
+            } else {
+                client.recovery().abandon_writes(&buffered, &config)
+            };
             // The next flush tries again.
-            if with_journal && let Err(error) = client.abandon_journals(client.keys(), &config) {
+            if with_journal && let Err(error) = client.recovery().abandon_journals(client.keys(), &config) {
                 tracing::warn!("{error}");
             }
             Some(lost)
@@ -389,8 +471,8 @@ impl Volumes {
     /// Lists a loss of a volume that is closing with those of the root, where the next flush finds it.
     fn inherit_loss(&self, fs: &Fs, what: &str) {
         match fs.client().namespace().is_share() {
-            true => self.root.note_loss(&format!("in {:?}: {what}", self.path(fs))),
-            false => self.root.note_loss(what),
+            true => self.root.flusher().note_loss(&format!("in {:?}: {what}", self.path(fs))),
+            false => self.root.flusher().note_loss(what),
         }
     }
 
@@ -406,4 +488,13 @@ impl Volumes {
         String::from_utf8_lossy(&self.share(fs.client().namespace()).as_ref().map(share_path).unwrap_or_default())
             .into_owned()
     }
+}
+
+/// Uses another session, which is never pinned, and whose changes invalidate the mount's caches.
+async fn register(home: &Client) -> anyhow::Result<()> {
+    let client = home.sibling().await?;
+    let tree = Tree::live(Session::Direct(client.clone()), client.root());
+    let listed = tree.shares().await;
+    client.close().await;
+    Ok(listed.map(drop)?)
 }

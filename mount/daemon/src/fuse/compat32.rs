@@ -1,9 +1,9 @@
 //! Fits directory offsets and `statfs` counts into the fields of 32-bit programs without large-file support.
 
 use foldhash::HashMap;
+use kfs_base::mutex::lock;
 use kfs_fs::{DirEntry, Statfs};
 use proto::message::Cursor;
-use proto::mutex::lock;
 use std::sync::Mutex;
 
 /// Keeps 30 of an offset's 63 bits, which leaves space below 2^31 to resolve collisions.

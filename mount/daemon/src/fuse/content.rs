@@ -1,12 +1,14 @@
 //! Translates the calls that read and change an open file's content.
 
-use super::convert::{copy_reply, data_reply, empty_reply, fallocate_mode, log_errno, route_errno, seek_reply};
+use super::convert::{fallocate_mode, log_errno, route_errno, seek_reply};
 use super::credentials::{group_check, setid_check};
 use super::notify::HELPER_HANDLE;
 use super::{KfsFuse, routed};
 use fuser::{
     Errno, FileHandle, INodeNo, OpenFlags, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite, Request, WriteFlags,
 };
+use futures_util::TryFutureExt;
+use kfs_fs::error::FsError;
 use kfs_fs::{Seek, WriteHow};
 use kfs_routing::is_past;
 use kfs_sys::interrupt::Kind;
@@ -26,8 +28,8 @@ impl KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let wait_limit = self.io_wait_limit(&fs, req, Kind::BufferedRead);
-        let work = async move { fs.read(fh.0, offset, size, &wait_limit).await };
-        self.run_call("read", reply, work, data_reply);
+        let work = async move { fs.files().read(fh.0, offset, size, &wait_limit).await };
+        self.run_call("read", reply, work, |reply, data| reply.data(&data));
     }
 
     pub(super) fn on_write(
@@ -42,8 +44,9 @@ impl KfsFuse {
         // No program waits for the write-back of a memory mapping, so its failure is a loss.
         let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let mapped_in = is_cached.then(|| self.router.nearest(ino.0));
-        let fail = move |reply: ReplyWrite, errno: Errno| {
-            mapped_in.inspect(|fs| fs.lose_mapped_write(ino.0, errno.into()));
+        let lose = move |errno: i32| mapped_in.iter().for_each(|fs| fs.flusher().lose_mapped_write(ino.0, errno));
+        let fail = |reply: ReplyWrite, errno: Errno| {
+            lose(errno.into());
             reply.error(errno);
         };
         let fs = match self.router.writable(ino.0) {
@@ -52,11 +55,11 @@ impl KfsFuse {
         };
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
         // Write-back of a memory mapping has no calling process, so it does not clear setuid bits.
-        let clears_privileges = !is_cached && fs.is_armed(ino.0);
+        let clears_privileges = !is_cached && fs.attributes().is_armed(ino.0);
         if !clears_privileges {
             let timer = crate::metrics::CALLS.start("write");
             // The common case copies straight from the kernel's buffer.
-            match fs.write_now(fh.0, offset, data, how) {
+            match fs.files().write_now(fh.0, offset, data, how) {
                 Ok(Some(written)) => {
                     reply.written(written);
                     drop(timer);
@@ -71,20 +74,18 @@ impl KfsFuse {
         let work = async move {
             if clears_privileges {
                 let keeps_setid = || !write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-                fs.disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+                fs.attributes().disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
             }
-            let mut written = fs.write_as(fh.0, offset, &data, how, &wait_limit).await?;
+            let mut written = fs.files().write_as(fh.0, offset, &data, how, &wait_limit).await?;
             // The kernel treats a short write-back of its cached pages as complete, so write all of the data.
             while is_cached && (written as usize) < data.len() {
                 let rest = &data[written as usize..];
-                written += fs.write_as(fh.0, offset + u64::from(written), rest, how, &wait_limit).await?;
+                written += fs.files().write_as(fh.0, offset + u64::from(written), rest, how, &wait_limit).await?;
             }
-            Ok(written)
+            Ok::<_, FsError>(written)
         };
-        self.run_call("write", reply, work, move |reply, result| match result {
-            Ok(written) => reply.written(written),
-            Err(errno) => fail(reply, errno),
-        });
+        let work = work.inspect_err(move |error: &FsError| lose(error.errno()));
+        self.run_call("write", reply, work, ReplyWrite::written);
     }
 
     pub(super) fn on_fallocate(
@@ -104,10 +105,10 @@ impl KfsFuse {
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
-            fs.fallocate(fh.0, offset, length, what, &wait_limit).await
+            fs.attributes().disarm(ino.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.files().fallocate(fh.0, offset, length, what, &wait_limit).await
         };
-        self.run_call("fallocate", reply, work, empty_reply);
+        self.run_call("fallocate", reply, work, |reply, ()| reply.ok());
     }
 
     /// Finds the next data or hole. The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
@@ -131,7 +132,7 @@ impl KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
-        let work = async move { fs.seek(fh.0, offset, what, &wait_limit).await };
+        let work = async move { fs.files().seek(fh.0, offset, what, &wait_limit).await };
         self.run_call("lseek", reply, work, seek_reply);
     }
 
@@ -149,9 +150,12 @@ impl KfsFuse {
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);
         let work = async move {
-            fs.disarm(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
-            fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
+            fs.attributes().disarm(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
+            fs.files().copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
         };
-        self.run_call("copy_file_range", reply, work, copy_reply);
+        // The requested length was capped at `u32::MAX`.
+        self.run_call("copy_file_range", reply, work, |reply, len| {
+            reply.written(u32::try_from(len).unwrap_or(u32::MAX))
+        });
     }
 }

@@ -2,14 +2,13 @@
 //! blocks.
 
 use super::inodes::InodeNumbers;
-use bytes::Bytes;
 use fuser::{
-    Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
-    ReplyLock, ReplyLseek, ReplyWrite, ReplyXattr, TimeOrNow,
+    Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
+    ReplyXattr, TimeOrNow,
 };
 use kfs_client::CallError;
 use kfs_fs::error::FsError;
-use kfs_fs::{DirEntry, KernelTtl, Opened, Pages, SetTime, Stat};
+use kfs_fs::{DirEntry, Opened, Pages, SetTime, Stat};
 use kfs_routing::{Entry, RouteError, Router};
 use proto::Time;
 use proto::message::{FallocateHow, FileKind, LockHolder, LockMode};
@@ -33,35 +32,17 @@ pub(super) fn log_errno(op: &'static str, error: FsError) -> Errno {
     Errno::from_i32(errno)
 }
 
-/// Replies with the directory entry `name` in `dir`.
-pub(super) fn entry_reply(
-    reply: ReplyEntry,
-    showing: &KernelTtl,
-    inodes: &InodeNumbers,
-    (dir, name): (u64, &[u8]),
-    result: Result<Stat, Errno>,
-) {
-    match result {
-        Ok(stat) => {
-            let (attr_ttl, name_ttl) = (showing.attributes(&stat), showing.name(dir, name));
-            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat, inodes), GENERATION);
-        }
-        Err(errno) => reply.error(errno),
-    }
-}
-
 /// Replies to a lookup. The kernel can cache a negative result too.
-pub(super) fn lookup_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
-    match result {
-        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => reply.entry_with_ttls(
+pub(super) fn lookup_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, entry: Entry) {
+    match entry {
+        Entry { stat: Some(stat), attr_ttl, name_ttl } => reply.entry_with_ttls(
             &attr_ttl,
             &name_ttl,
             &file_attr(&stat, inodes),
             Generation(router.generation(stat.ino)),
         ),
-        Ok(Entry { name_ttl: Duration::ZERO, .. }) => reply.error(Errno::ENOENT),
-        Ok(Entry { name_ttl, .. }) => reply.entry(&name_ttl, &absent_attr(), GENERATION),
-        Err(errno) => reply.error(errno),
+        Entry { name_ttl: Duration::ZERO, .. } => reply.error(Errno::ENOENT),
+        Entry { name_ttl, .. } => reply.entry(&name_ttl, &absent_attr(), GENERATION),
     }
 }
 
@@ -85,29 +66,10 @@ pub(super) fn lock_mode(typ: i32) -> Option<LockMode> {
     }
 }
 
-pub(super) fn lock_reply(reply: ReplyLock, result: Result<Option<LockHolder>, Errno>) {
-    match result {
-        Ok(None) => reply.locked(0, 0, libc::F_UNLCK, 0),
-        Ok(Some(LockHolder { range, mode, pid })) => {
-            let typ = if mode == LockMode::Shared { libc::F_RDLCK } else { libc::F_WRLCK };
-            reply.locked(range.start, range.end, typ, pid);
-        }
-        Err(errno) => reply.error(errno),
-    }
-}
-
-pub(super) fn attr_reply(reply: ReplyAttr, showing: &KernelTtl, inodes: &InodeNumbers, result: Result<Stat, Errno>) {
-    match result {
-        Ok(stat) => reply.attr(&showing.attributes(&stat), &file_attr(&stat, inodes)),
-        Err(errno) => reply.error(errno),
-    }
-}
-
-pub(super) fn data_reply<T: AsRef<[u8]>>(reply: ReplyData, result: Result<T, Errno>) {
-    match result {
-        Ok(data) => reply.data(data.as_ref()),
-        Err(errno) => reply.error(errno),
-    }
+pub(super) fn lock_reply(reply: ReplyLock, holder: Option<LockHolder>) {
+    let Some(LockHolder { range, mode, pid }) = holder else { return reply.locked(0, 0, libc::F_UNLCK, 0) };
+    let typ = if mode == LockMode::Shared { libc::F_RDLCK } else { libc::F_WRLCK };
+    reply.locked(range.start, range.end, typ, pid);
 }
 
 pub(super) fn empty_reply(reply: ReplyEmpty, result: Result<(), Errno>) {
@@ -117,31 +79,19 @@ pub(super) fn empty_reply(reply: ReplyEmpty, result: Result<(), Errno>) {
     }
 }
 
-pub(super) fn xattr_reply(reply: ReplyXattr, result: Result<Bytes, Errno>, size: u32) {
-    match result {
-        Ok(value) if size == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > size as usize => {
-            reply.error(log_errno("getxattr", FsError::BufferTooSmall(value.len())));
-        }
-        Ok(value) => reply.data(&value),
-        Err(errno) => reply.error(errno),
+pub(super) fn xattr_reply(reply: ReplyXattr, value: &[u8], size: u32) {
+    match value.len() {
+        len if size == 0 => reply.size(len as u32),
+        len if len > size as usize => reply.error(log_errno("getxattr", FsError::BufferTooSmall(len))),
+        _ => reply.data(value),
     }
 }
 
-pub(super) fn seek_reply(reply: ReplyLseek, result: Result<Option<u64>, Errno>) {
-    match result {
+pub(super) fn seek_reply(reply: ReplyLseek, found: Option<u64>) {
+    match found {
         // File offsets always fit an `i64`.
-        Ok(Some(offset)) => reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
-        Ok(None) => reply.error(Errno::ENXIO),
-        Err(errno) => reply.error(errno),
-    }
-}
-
-pub(super) fn copy_reply(reply: ReplyWrite, result: Result<u64, Errno>) {
-    match result {
-        // The requested length was capped at `u32::MAX`.
-        Ok(len) => reply.written(u32::try_from(len).unwrap_or(u32::MAX)),
-        Err(errno) => reply.error(errno),
+        Some(offset) => reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
+        None => reply.error(Errno::ENXIO),
     }
 }
 
@@ -186,9 +136,9 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
         ino: INodeNo(stat.ino),
         size: stat.size,
         blocks: stat.blocks,
-        atime: system_time(stat.atime),
-        mtime: system_time(stat.mtime),
-        ctime: system_time(stat.ctime),
+        atime: SystemTime::from(stat.atime),
+        mtime: SystemTime::from(stat.mtime),
+        ctime: SystemTime::from(stat.ctime),
         crtime: UNIX_EPOCH,
         kind: file_type(stat.kind),
         perm: (kfs_engines::remote::place::shown_mode(stat.kind, stat.mode) & 0o7777) as u16,
@@ -199,16 +149,6 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
         blksize: BLOCK_BYTES,
         flags: 0,
     }
-}
-
-/// Converts a timestamp. A time that the system's type cannot hold becomes 1970.
-pub(crate) fn system_time(time: Time) -> SystemTime {
-    let whole = Duration::from_secs(time.secs.unsigned_abs());
-    let base = match time.secs >= 0 {
-        true => UNIX_EPOCH.checked_add(whole),
-        false => UNIX_EPOCH.checked_sub(whole),
-    };
-    base.and_then(|base| base.checked_add(Duration::from_nanos(time.nanos.into()))).unwrap_or(UNIX_EPOCH)
 }
 
 fn time(time: SystemTime) -> Time {
@@ -279,7 +219,7 @@ mod tests {
     fn times_round_trip() {
         for at in [(0, 0), (1, 999_999_999), (-1, 1), (-1, 0), (1 << 40, 5), (-(1 << 33), 999_999_999)] {
             let at = Time { secs: at.0, nanos: at.1 };
-            assert_eq!(time(system_time(at)), at);
+            assert_eq!(time(SystemTime::from(at)), at);
         }
     }
 }

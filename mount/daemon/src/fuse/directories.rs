@@ -21,24 +21,21 @@ impl KfsFuse {
         if is_virtual(ino.0) {
             return reply.opened(FileHandle(0), FopenFlags::empty());
         }
-        let fs = routed!(reply, self.router.readable(ino.0));
-        reply.opened(FileHandle(fs.opendir(ino.0)), FopenFlags::empty());
-        self.busy_poll.wait_for_call();
+        let (router, wait_limit) = self.router_and_wait_limit(req, ino);
+        let work = async move { router.open(ino.0, &wait_limit).await.map(|fs| fs.directories().opendir(ino.0)) };
+        self.run_call("opendir", reply, work, |reply, handle| reply.opened(FileHandle(handle), FopenFlags::empty()));
     }
 
     pub(super) fn on_readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let (work, inodes) = (self.list(req, ino, fh, offset, false), self.inodes.clone());
-        self.run_call("readdir", reply, work, move |mut reply, result| match result {
-            Ok(entries) => {
-                for DirEntry { name, ino, kind, offset, .. } in &entries {
-                    // The reply is full. The kernel continues from the last offset.
-                    if reply.add(inodes.to_kernel(*ino), *offset, file_type(*kind), OsStr::from_bytes(name)) {
-                        break;
-                    }
+        self.run_call("readdir", reply, work, move |mut reply, entries| {
+            for DirEntry { name, ino, kind, offset, .. } in &entries {
+                // The reply is full. The kernel continues from the last offset.
+                if reply.add(inodes.to_kernel(*ino), *offset, file_type(*kind), OsStr::from_bytes(name)) {
+                    break;
                 }
-                reply.ok();
             }
-            Err(errno) => reply.error(errno),
+            reply.ok();
         });
     }
 
@@ -53,24 +50,20 @@ impl KfsFuse {
         let (showing, inodes) = (self.router.nearest(ino.0).showing(), self.inodes.clone());
         let past_ttl = is_past(ino.0).then(|| self.router.history().listing_ttl(ino.0));
         let (work, router) = (self.list(req, ino, fh, offset, true), self.router.clone());
-        self.run_call("readdirplus", reply, work, move |mut reply, result| match result {
-            Ok(entries) => {
-                for entry in &entries {
-                    // For `.` and `..`, the kernel uses only the name, type and offset.
-                    let attr =
-                        entry.stat.as_ref().map_or_else(|| dot_attr(entry, &inodes), |stat| file_attr(stat, &inodes));
-                    let keep = |stat| past_ttl.unwrap_or_else(|| showing.entry(ino.0, &entry.name, stat));
-                    let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
-                    let attr_ttl =
-                        entry.stat.as_ref().zip(past_ttl).map_or(ttl, |(stat, ttl)| past_attr_ttl(stat, ttl));
-                    let (name, generation) = (OsStr::from_bytes(&entry.name), Generation(router.generation(entry.ino)));
-                    if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, generation) {
-                        break;
-                    }
+        self.run_call("readdirplus", reply, work, move |mut reply, entries| {
+            for entry in &entries {
+                // For `.` and `..`, the kernel uses only the name, type and offset.
+                let attr =
+                    entry.stat.as_ref().map_or_else(|| dot_attr(entry, &inodes), |stat| file_attr(stat, &inodes));
+                let keep = |stat| past_ttl.unwrap_or_else(|| showing.entry(ino.0, &entry.name, stat));
+                let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
+                let attr_ttl = entry.stat.as_ref().zip(past_ttl).map_or(ttl, |(stat, ttl)| past_attr_ttl(stat, ttl));
+                let (name, generation) = (OsStr::from_bytes(&entry.name), Generation(router.generation(entry.ino)));
+                if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, generation) {
+                    break;
                 }
-                reply.ok();
             }
-            Err(errno) => reply.error(errno),
+            reply.ok();
         });
     }
 
@@ -81,7 +74,8 @@ impl KfsFuse {
         if is_past(ino.0) {
             return self.release_past(fh, reply);
         }
-        empty_reply(reply, self.router.nearest(ino.0).releasedir(fh.0).map_err(|e| log_errno("releasedir", e)));
+        let released = self.router.nearest(ino.0).directories().releasedir(fh.0);
+        empty_reply(reply, released.map_err(|e| log_errno("releasedir", e)));
         self.busy_poll.wait_for_call();
     }
 
@@ -92,7 +86,8 @@ impl KfsFuse {
         let fs = routed!(reply, self.router.readable(ino.0));
         let wait_limit = self.fsync_wait_limit(&fs, req);
         let router = self.router.clone();
-        self.run_call("fsyncdir", reply, async move { router.fsyncdir((ino.0, fh.0), &wait_limit).await }, empty_reply);
+        let work = async move { router.fsyncdir((ino.0, fh.0), &wait_limit).await };
+        self.run_call("fsyncdir", reply, work, |reply, ()| reply.ok());
     }
 
     /// The entries after `offset`, with the offsets that the kernel is to see.
@@ -106,9 +101,10 @@ impl KfsFuse {
     ) -> impl Future<Output = Result<Vec<DirEntry>, FsError>> + Send + use<> {
         let (router, wait_limit) = self.router_and_wait_limit(req, ino);
         let (dir, offsets) = ((ino.0, fh.0), self.compat32.clone());
+        let tid = req.pid();
         async move {
             let real = offsets.as_ref().map_or(offset, |offsets| offsets.widen(dir, offset));
-            let mut entries = router.readdir(dir, real, stats, &wait_limit).await?;
+            let mut entries = router.readdir(dir, real, stats, tid, &wait_limit).await?;
             if let Some(offsets) = offsets {
                 offsets.shorten(dir, offset, &mut entries);
             }

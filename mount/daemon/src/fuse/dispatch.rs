@@ -310,7 +310,7 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let call = LockCall { owner: lock_owner.0, kind: Some(LockKind::Flock), pid, range: LockRange::WHOLE };
-        self.on_flock(req, (self.inodes.to_fs(ino), fh), call, typ, sleep, reply);
+        self.on_setlk(req, (self.inodes.to_fs(ino), fh), call, typ, sleep, reply);
     }
 
     /// kfs has no block device.

@@ -1,15 +1,15 @@
 //! Translates the calls that look up, create, rename and remove directory entries.
 
-use super::convert::{empty_reply, entry_reply, log_errno, lookup_reply, node_kind};
+use super::convert::{GENERATION, file_attr, log_errno, lookup_reply, node_kind};
 use super::credentials::caller;
 use super::{KfsFuse, routed};
-use fuser::{Errno, INodeNo, Owner, RenameFlags, ReplyEmpty, ReplyEntry, Request};
+use fuser::{INodeNo, Owner, RenameFlags, ReplyEmpty, ReplyEntry, Request};
 use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, KernelTtl, NewNode, Stat};
 use kfs_sys::interrupt::Kind;
 use kfs_sys::mountinfo::carries_mounts;
-use proto::message::{FileKind, RenameHow};
+use proto::message::RenameHow;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -32,7 +32,7 @@ impl KfsFuse {
             Ok(entry)
         };
         let router = self.router.clone();
-        self.run_call("lookup", reply, work, move |reply, result| lookup_reply(reply, &router, &inodes, result));
+        self.run_call("lookup", reply, work, move |reply, entry| lookup_reply(reply, &router, &inodes, entry));
     }
 
     /// Notes that the kernel has dropped references to an inode. Only `notify` counts lookups. Otherwise an inode stays
@@ -41,7 +41,7 @@ impl KfsFuse {
         if let Some(notify) = &self.notify {
             notify.emitter.names().forget(ino.0, nlookup);
         }
-        self.router.nearest(ino.0).forgotten(ino.0);
+        self.router.nearest(ino.0).cached().forgotten(ino.0);
     }
 
     pub(super) fn on_mknod(
@@ -64,7 +64,8 @@ impl KfsFuse {
         let send_entry = self.new_entry_replier(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.mknod(who, parent.0, name.as_bytes(), node, &wait_limit).await).await
+            let created = fs.names().mknod(who, parent.0, name.as_bytes(), node, &wait_limit).await;
+            attempt.finish_in(&[parent.0], created).await
         };
         self.run_call("mknod", reply, work, send_entry);
     }
@@ -86,7 +87,8 @@ impl KfsFuse {
         let send_entry = self.new_entry_replier(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.mkdir(who, parent.0, name.as_bytes(), mode, &wait_limit).await).await
+            let created = fs.names().mkdir(who, parent.0, name.as_bytes(), mode, &wait_limit).await;
+            attempt.finish_in(&[parent.0], created).await
         };
         self.run_call("mkdir", reply, work, send_entry);
     }
@@ -97,11 +99,13 @@ impl KfsFuse {
         }
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, wait_limit) = (name.to_owned(), self.wait_limit(&fs, req, Kind::Ordinary));
-        let attempt = self.retries.attempt(req.pid());
+        let (router, tid) = (self.router.clone(), req.pid());
+        let attempt = self.retries.attempt(tid);
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.unlink(parent.0, name.as_bytes(), &wait_limit).await).await
+            let unlinked = router.unlink(&fs, (parent.0, name.as_bytes()), tid, &wait_limit).await;
+            attempt.finish_in(&[parent.0], unlinked).await
         };
-        self.run_call("unlink", reply, work, empty_reply);
+        self.run_call("unlink", reply, work, |reply, ()| reply.ok());
     }
 
     pub(super) fn on_rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -114,7 +118,7 @@ impl KfsFuse {
         let work = async move {
             attempt.finish_in(&[parent.0], router.rmdir(&fs, (parent.0, name.as_bytes()), &wait_limit).await).await
         };
-        self.run_call("rmdir", reply, work, empty_reply);
+        self.run_call("rmdir", reply, work, |reply, ()| reply.ok());
     }
 
     pub(super) fn on_symlink(
@@ -129,16 +133,11 @@ impl KfsFuse {
         let fs = routed!(reply, self.router.for_symlink(parent.0, target.as_os_str().as_bytes()));
         let (name, target) = (name.to_owned(), target.as_os_str().to_owned());
         let (who, wait_limit) = (caller(owner, 0), self.wait_limit(&fs, req, Kind::Ordinary));
-        let showing = fs.showing().without_names_if(self.router.may_become_dir(target.as_bytes()));
-        let send_entry = self.new_entry_replier(showing, parent, &name);
+        let send_entry = self.new_entry_replier(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt
-                .finish_in(
-                    &[parent.0],
-                    fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &wait_limit).await,
-                )
-                .await
+            let created = fs.names().symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &wait_limit).await;
+            attempt.finish_in(&[parent.0], created).await
         };
         self.run_call("symlink", reply, work, send_entry);
     }
@@ -155,7 +154,7 @@ impl KfsFuse {
         if let Some(call) = self.helper_call(req) {
             return call.rename((parent, name), (newparent, newname), reply);
         }
-        let fs = routed!(reply, self.router.writable_from(parent.0, newparent.0));
+        let fs = routed!(reply, self.router.for_rename(parent.0, newparent.0));
         let how = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             f if f.is_empty() => RenameHow::Replace,
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
@@ -175,7 +174,7 @@ impl KfsFuse {
             }
             attempt.finish_in(&[parent.0, newparent.0], result).await
         };
-        self.run_call("rename", reply, work, empty_reply);
+        self.run_call("rename", reply, work, |reply, ()| reply.ok());
     }
 
     pub(super) fn on_link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
@@ -193,25 +192,26 @@ impl KfsFuse {
         showing: KernelTtl,
         dir: INodeNo,
         name: &OsStr,
-    ) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
+    ) -> impl FnOnce(ReplyEntry, Stat) + Send + 'static {
         let (inodes, name, notify) = (self.inodes.clone(), name.to_owned(), self.notify.clone());
-        move |reply, result| {
-            if let (Some(notify), Ok(stat)) = (notify, &result) {
-                notify.emitter.names().add(dir.0, name.as_bytes(), stat);
+        move |reply, stat| {
+            if let Some(notify) = notify {
+                notify.emitter.names().add(dir.0, name.as_bytes(), &stat);
             }
-            entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result);
+            let (attr_ttl, name_ttl) = (showing.attributes(&stat), showing.name(dir.0, name.as_bytes()));
+            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat, &inodes), GENERATION);
         }
     }
 }
 
 /// Looks a name up in one filesystem of the mount on `device`.
 async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), wait_limit: &WaitLimit) -> Result<Stat, FsError> {
-    match fs.lookup_on_the_way(dir, name, wait_limit).await {
+    match fs.names().lookup_on_the_way(dir, name, wait_limit).await {
         // On any error but `ENOMEM`, the kernel drops the entry. That detaches the mounts below it and breaks working
         // directories there. So during an outage, return the last known directory; calls inside it still go to the
         // server. Avoid that for a file, which may have been replaced and would be opened when the server returns.
-        Err(error) if error.is_silence() => match fs.last_known(dir, name) {
-            Some(known) if known.kind == FileKind::Dir || carries_mounts(device) => Ok(known),
+        Err(error) if error.is_silence() => match fs.cached().last_known(dir, name) {
+            Some(known) if known.appears_as_dir() || carries_mounts(device) => Ok(known),
             None if carries_mounts(device) => Err(FsError::NotLookedUp),
             _ => Err(error),
         },

@@ -27,18 +27,17 @@ impl KfsFuse {
         let (how, attempt) = (OpenHow::of_flags(flags.0), self.retries.attempt(req.pid()));
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
         let work = async move {
-            let opened = attempt.finish(fs.open_as(ino.0, how, &wait_limit).await)?;
-            fs.note_access_mode(opened.handle, flags.0);
+            let opened = attempt.finish(fs.files().open_as(ino.0, how, &wait_limit).await)?;
+            fs.files().note_access_mode(opened.handle, flags.0);
             if keeps_atime {
-                fs.keep_atime(opened.handle);
+                fs.files().keep_atime(opened.handle);
             } else if how.reads && opened.pages == Pages::Keep {
-                fs.opened_to_read(opened.handle);
+                fs.files().opened_to_read(opened.handle);
             }
             Ok(opened)
         };
-        self.run_call("open", reply, work, |reply, result| match result {
-            Ok(opened) => reply.opened(FileHandle(opened.handle), open_flags(&opened)),
-            Err(errno) => reply.error(errno),
+        self.run_call("open", reply, work, |reply, opened| {
+            reply.opened(FileHandle(opened.handle), open_flags(&opened))
         });
     }
 
@@ -60,20 +59,17 @@ impl KfsFuse {
         let (showing, inodes, entry_name) = (fs.showing(), self.inodes.clone(), name.clone());
         let (attempt, notify) = (self.retries.attempt(req.pid()), self.notify.clone());
         let work = async move {
-            let _creating = fs.client().creating_file();
+            let _creating = fs.client().handles().creating_file();
             let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &wait_limit).await;
-            created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
+            created.inspect(|(_, opened)| fs.files().note_access_mode(opened.handle, flags))
         };
-        self.run_call("create", reply, work, move |reply, result| match result {
-            Ok((stat, opened)) => {
-                if let Some(notify) = notify {
-                    notify.emitter.names().add(parent.0, entry_name.as_bytes(), &stat);
-                }
-                let handle = FileHandle(opened.handle);
-                let ttl = showing.entry(parent.0, entry_name.as_bytes(), &stat);
-                reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
+        self.run_call("create", reply, work, move |reply, (stat, opened)| {
+            if let Some(notify) = notify {
+                notify.emitter.names().add(parent.0, entry_name.as_bytes(), &stat);
             }
-            Err(errno) => reply.error(errno),
+            let handle = FileHandle(opened.handle);
+            let ttl = showing.entry(parent.0, entry_name.as_bytes(), &stat);
+            reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
         });
     }
 
@@ -91,16 +87,13 @@ impl KfsFuse {
         let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            let created =
-                attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &wait_limit).await).await;
-            created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
+            let created = fs.files().tmpfile(who, parent.0, mode, append, &wait_limit).await;
+            let created = attempt.finish_in(&[parent.0], created).await;
+            created.inspect(|(_, opened)| fs.files().note_access_mode(opened.handle, flags))
         };
-        self.run_call("tmpfile", reply, work, move |reply, result| match result {
-            Ok((stat, opened)) => {
-                let handle = FileHandle(opened.handle);
-                reply.created(&Duration::ZERO, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
-            }
-            Err(errno) => reply.error(errno),
+        self.run_call("tmpfile", reply, work, move |reply, (stat, opened)| {
+            let handle = FileHandle(opened.handle);
+            reply.created(&Duration::ZERO, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
         });
     }
 
@@ -120,8 +113,8 @@ impl KfsFuse {
         let (wait_limit, unlock_limit) =
             (self.wait_limit(&fs, req, Kind::Flush), self.wait_limit(&fs, req, Kind::Parting));
         self.lock_handles.flush((ino.0, fh.0), lock_owner.0);
-        let work = async move { fs.flush_and_unlock(fh.0, lock_owner.0, &wait_limit, &unlock_limit).await };
-        self.run_call("flush", reply, work, empty_reply);
+        let work = async move { fs.files().flush_and_unlock(fh.0, lock_owner.0, &wait_limit, &unlock_limit).await };
+        self.run_call("flush", reply, work, |reply, ()| reply.ok());
     }
 
     pub(super) fn on_release(&self, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
@@ -144,6 +137,7 @@ impl KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let wait_limit = self.fsync_wait_limit(&fs, req);
-        self.run_call("fsync", reply, async move { fs.fsync(fh.0, &wait_limit).await }, empty_reply);
+        let work = async move { fs.files().fsync(fh.0, &wait_limit).await };
+        self.run_call("fsync", reply, work, |reply, ()| reply.ok());
     }
 }

@@ -3,11 +3,11 @@
 //! Those files cannot change, so every lock on them is granted at once.
 
 use super::KfsFuse;
-use super::convert::{data_reply, file_attr, seek_reply, xattr_reply};
+use super::convert::{file_attr, seek_reply, xattr_reply};
 use super::credentials::caller_uid;
 use fuser::{
-    Errno, FileHandle, FileType, FopenFlags, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen,
-    ReplyXattr, Request,
+    FileHandle, FileType, FopenFlags, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyXattr,
+    Request,
 };
 use kfs_fs::Seek;
 use kfs_routing::past_attr_ttl;
@@ -26,10 +26,7 @@ impl KfsFuse {
             }
             Ok((attr, past_attr_ttl(&stat, ttl)))
         };
-        self.run_call("getattr", reply, work, |reply, result| match result {
-            Ok((attr, ttl)) => reply.attr(&ttl, &attr),
-            Err(errno) => reply.error(errno),
-        });
+        self.run_call("getattr", reply, work, |reply, (attr, ttl)| reply.attr(&ttl, &attr));
     }
 
     pub(super) fn open_past(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
@@ -50,40 +47,29 @@ impl KfsFuse {
     pub(super) fn read_past(&self, req: &Request, file: (u64, u64), offset: u64, size: u32, reply: ReplyData) {
         let router = self.router.clone();
         let wait_limit = self.io_wait_limit(&router.nearest(file.0), req, Kind::BufferedRead);
-        self.run_call(
-            "read",
-            reply,
-            async move { router.history().read(file, offset, size, &wait_limit).await },
-            data_reply,
-        );
+        let work = async move { router.history().read(file, offset, size, &wait_limit).await };
+        self.run_call("read", reply, work, |reply, data| reply.data(&data));
     }
 
     pub(super) fn lseek_past(&self, req: &Request, file: (u64, u64), offset: u64, what: Seek, reply: ReplyLseek) {
         let (router, wait_limit) = self.router_and_wait_limit(req, INodeNo(file.0));
-        self.run_call(
-            "lseek",
-            reply,
-            async move { router.history().seek(file, offset, what, &wait_limit).await },
-            seek_reply,
-        );
+        let work = async move { router.history().seek(file, offset, what, &wait_limit).await };
+        self.run_call("lseek", reply, work, seek_reply);
     }
 
     pub(super) fn getxattr_past(&self, req: &Request, ino: INodeNo, name: Vec<u8>, size: u32, reply: ReplyXattr) {
         let (router, wait_limit) = self.router_and_wait_limit(req, ino);
         let work = async move { router.history().getxattr(ino.0, &name, &wait_limit).await };
-        self.run_call("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        self.run_call("getxattr", reply, work, move |reply, value| xattr_reply(reply, &value, size));
     }
 
     pub(super) fn listxattr_past(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let ((router, wait_limit), trusted) = (self.router_and_wait_limit(req, ino), caller_uid(req) == 0);
         let work = async move { router.history().listxattr(ino.0, trusted, &wait_limit).await };
-        self.run_call("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
+        self.run_call("listxattr", reply, work, move |reply, value| xattr_reply(reply, &value, size));
     }
 }
 
-fn open_reply(reply: ReplyOpen, result: Result<u64, Errno>) {
-    match result {
-        Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
-        Err(errno) => reply.error(errno),
-    }
+fn open_reply(reply: ReplyOpen, handle: u64) {
+    reply.opened(FileHandle(handle), FopenFlags::empty());
 }

@@ -28,7 +28,7 @@ impl KfsFuse {
             let _ = config.add_capabilities(wanted);
         }
         // A mount of the past leaves locks to the kernel, so that they cannot block the live files.
-        if self.router.nearest(ROOT).client().pinned().is_none() {
+        if self.router.nearest(ROOT).client().requests().pinned().is_none() {
             let _ = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS);
         }
         // Since Linux 6.9. A file handle would work only while the kernel caches its inode.

@@ -5,8 +5,8 @@
 
 use foldhash::HashMap;
 use fuser::INodeNo;
+use kfs_base::mutex::{read_lock, write_lock};
 use proto::Ino;
-use proto::mutex::{read_lock, write_lock};
 use std::sync::RwLock;
 
 pub(super) struct InodeNumbers {

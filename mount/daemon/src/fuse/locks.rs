@@ -4,7 +4,7 @@
 //! * `close` waits for FLUSH but not for RELEASE, and FLUSH does not say whether it is the last. So a call that finds a
 //!   conflict just after a FLUSH waits briefly for the RELEASE, and tries again.
 
-use super::convert::{empty_reply, lock_mode, lock_reply};
+use super::convert::{lock_mode, lock_reply};
 use super::{KfsFuse, routed};
 use fuser::{Errno, FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
 use kfs_client::WaitLimit;
@@ -38,7 +38,7 @@ impl KfsFuse {
         reply: ReplyLock,
     ) {
         if is_past(ino.0) {
-            return lock_reply(reply, Ok(None));
+            return lock_reply(reply, None);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
@@ -63,25 +63,9 @@ impl KfsFuse {
         if mode.is_none() && typ != libc::F_UNLCK {
             return reply.error(Errno::EINVAL);
         }
+        let op = if matches!(call.kind, Some(LockKind::Flock)) { "flock" } else { "setlk" };
         let work = self.lock_request(fs, req, ino, fh, call, sleep).set(mode, sleep);
-        self.run_call("setlk", reply, work, empty_reply);
-    }
-
-    pub(super) fn on_flock(
-        &self,
-        req: &Request,
-        (ino, fh): (INodeNo, FileHandle),
-        call: LockCall,
-        typ: i32,
-        sleep: bool,
-        reply: ReplyEmpty,
-    ) {
-        if is_past(ino.0) {
-            return reply.ok();
-        }
-        let fs = routed!(reply, self.router.readable(ino.0));
-        let work = self.lock_request(fs, req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
-        self.run_call("flock", reply, work, empty_reply);
+        self.run_call(op, reply, work, |reply, ()| reply.ok());
     }
 
     fn lock_request(
@@ -115,7 +99,7 @@ struct LockRequest {
 impl LockRequest {
     async fn test(self, mode: LockMode) -> Result<Option<LockHolder>, FsError> {
         let closing = self.handles.closing(self.file, None);
-        let test = || self.fs.test_lock(self.file.1, self.call, mode, &self.wait_limit);
+        let test = || self.fs.files().test_lock(self.file.1, self.call, mode, &self.wait_limit);
         match test().await? {
             Some(_) if self.handles.wait_for_release(closing).await => test().await,
             holder => Ok(holder),
@@ -125,13 +109,13 @@ impl LockRequest {
     /// Takes a lock, or releases it if there is no `mode`.
     async fn set(self, mode: Option<LockMode>, wait: bool) -> Result<(), FsError> {
         let LockRequest { fs, handles, file, call, tid, wait_limit } = self;
-        let Some(mode) = mode else { return fs.unlock(file.1, call, &wait_limit).await };
+        let Some(mode) = mode else { return fs.files().unlock(file.1, call, &wait_limit).await };
         // The kernel reuses a closed file's owner id, whose late RELEASE would end the new lock.
         handles.wait_for_release(handles.closing(file, Some(call.owner))).await;
         handles.add(file, call.owner);
         let mut closing = handles.closing(file, None);
         loop {
-            let Err(error) = fs.lock(file.1, call, mode, wait, &wait_limit).await else { return Ok(()) };
+            let Err(error) = fs.files().lock(file.1, call, mode, wait, &wait_limit).await else { return Ok(()) };
             if error.is(Refusal::Deadlock) && lock_call::kind(tid).await == Some(LockKind::OpenFile) {
                 // Retry, because Linux reports no deadlocks for OFD locks: any thread may unlock them.
                 wait_limit.renew();
@@ -171,8 +155,8 @@ impl LockHandles {
     /// Releases the handle in `fs`, with its remaining locks.
     pub fn release(&self, fs: &Fs, file: OpenFile) -> Result<(), FsError> {
         let owners = self.0.borrow().get(&file).map(|handle| Vec::from_iter(handle.owners.iter().copied()));
-        let Some(owners) = owners else { return fs.release(file.1) };
-        let released = fs.release_and_unlock(file.1, &owners);
+        let Some(owners) = owners else { return fs.files().release(file.1) };
+        let released = fs.files().release_and_unlock(file.1, &owners);
         self.0.send_if_modified(|handles| handles.remove(&file).is_some());
         released
     }

@@ -55,14 +55,14 @@ impl HelperCall<'_> {
         let fs = self.fuse.router.nearest(ino.0);
         let may_be_opening = self.emitter.names().looked_up(ino.0).is_some_and(|at| at.elapsed() < OPEN_TIME);
         // A request takes a lease, which slows the writer.
-        if !may_be_opening && !fs.is_open_file(ino.0) {
+        if !may_be_opening && !fs.files().is_open_file(ino.0) {
             return self.getattr(ino, reply);
         }
         let ((router, wait_limit), inodes) = (self.fuse.router_and_wait_limit(req, ino), self.fuse.inodes.clone());
-        let work = async move { router.getattr(ino.0, &wait_limit).await };
-        self.fuse.run_call("getattr", reply, work, move |reply, result| match result {
-            Ok((stat, _)) => reply.attr(&Duration::ZERO, &file_attr(&stat, &inodes)),
-            Err(errno) => reply.error(errno),
+        let tid = req.pid();
+        let work = async move { router.getattr(ino.0, tid, &wait_limit).await };
+        self.fuse.run_call("getattr", reply, work, move |reply, (stat, _)| {
+            reply.attr(&Duration::ZERO, &file_attr(&stat, &inodes))
         });
     }
 
@@ -93,11 +93,11 @@ impl HelperCall<'_> {
         let Some(which) = acl_kind(name.as_bytes()).filter(|_| !kfs_routing::is_virtual(ino.0)) else {
             return reply.error(Errno::ENODATA);
         };
-        match self.fuse.router.nearest(ino.0).last_acl(ino.0, which) {
+        match self.fuse.router.nearest(ino.0).cached().last_acl(ino.0, which) {
             Some(acl) => {
                 // The kernel then uses the ACL for this check only.
                 self.emitter.discard_attributes(ino.0);
-                xattr_reply(reply, Ok(acl), size);
+                xattr_reply(reply, &acl, size);
             }
             // The kernel then checks the mode. It would cache `ENODATA` as "no ACL" for all processes.
             None => reply.error(Errno::EAGAIN),
@@ -127,7 +127,8 @@ impl HelperCall<'_> {
     /// mode must not replace a newer one.
     fn latest(&self, held: Stat) -> Stat {
         let fs = self.fuse.router.nearest(held.ino);
-        let cached = if held.ino == ROOT { Some(fs.last_root_stat()) } else { fs.last_stat(held.ino) };
+        let cached =
+            if held.ino == ROOT { Some(fs.cached().last_root_stat()) } else { fs.cached().last_stat(held.ino) };
         if cached.is_none() || held.kind != FileKind::Dir {
             self.emitter.discard_attributes(held.ino);
         }

@@ -8,6 +8,7 @@
 //!
 //! FUSE does not report the end of a system call. A retry that lasts too long only costs requests.
 
+use kfs_base::mutex::lock;
 use kfs_client::{OpenInode, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, CreateHow, Fs, Opened, Stat};
@@ -16,7 +17,6 @@ use kfs_sys::syscall;
 use lru::LruCache;
 use proto::Ino;
 use proto::message::{FileKind, Refusal};
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -71,7 +71,8 @@ impl Attempt {
         wait_limit: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let is_known = self.threads().contains(&self.tid);
-        let opened = if is_known { Box::pin(fs.lookup_and_open(dir, name, wait_limit)).await } else { Ok(None) };
+        let opened =
+            if is_known { Box::pin(fs.names().lookup_and_open(dir, name, wait_limit)).await } else { Ok(None) };
         let result = match opened.transpose() {
             Some(opened) => opened.map(|(stat, open)| self.keep_open(stat, open)),
             None => ordinary(fs).await,
@@ -95,7 +96,7 @@ impl Attempt {
         }
         // With `protected_hardlinks`, link(2) refreshes its source's attributes, and fails by itself at a count of 0.
         if let Ok((stat @ Stat { kind: FileKind::File, nlink: 0, .. }, ttl)) = &mut result
-            && !self.retries.router.nearest(stat.ino).is_open_file(stat.ino)
+            && !self.retries.router.nearest(stat.ino).files().is_open_file(stat.ino)
             && !Box::pin(syscall::creates_nothing(self.tid)).await
         {
             (stat.nlink, *ttl) = (1, Duration::ZERO);
@@ -121,7 +122,7 @@ impl Attempt {
     ) -> Result<T, FsError> {
         let router = &self.retries.router;
         // The kernel does not retry calls on a descriptor.
-        let is_last = || self.is_retry() || inos.iter().all(|ino| router.nearest(*ino).is_open_dir(*ino));
+        let is_last = || self.is_retry() || inos.iter().all(|ino| router.nearest(*ino).directories().is_open_dir(*ino));
         let is_deleted = is_stale(&result) && is_last() && Box::pin(router.were_deleted(inos)).await;
         self.track_stale(if is_deleted { if_deleted() } else { result })
     }
@@ -146,9 +147,9 @@ impl Attempt {
         wait_limit: &WaitLimit,
     ) -> Result<Stat, FsError> {
         let is_open = self.threads().peek(&self.tid).and_then(|retry| retry.open.as_ref()?.ino()) == Some(Ino(ino));
-        let result = match fs.link(ino, dir, name, wait_limit).await {
+        let result = match fs.names().link(ino, dir, name, wait_limit).await {
             Err(error) if error.is(Refusal::NotFound) && is_open => {
-                Box::pin(fs.relink(ino, dir, name, wait_limit)).await
+                Box::pin(fs.names().relink(ino, dir, name, wait_limit)).await
             }
             Err(error) if error.is(Refusal::NotFound) && !self.is_retry() => Err(FsError::refused(Refusal::Stale)),
             result => result,
@@ -165,7 +166,7 @@ impl Attempt {
         wait_limit: &WaitLimit,
     ) -> Result<(Stat, Opened), FsError> {
         for _ in 0..CREATE_ATTEMPTS {
-            match fs.create(who, dir, name, mode, how, wait_limit).await {
+            match fs.files().create(who, dir, name, mode, how, wait_limit).await {
                 Err(error) if error.is(Refusal::Exists) && flags & libc::O_EXCL == 0 => {}
                 result => return self.finish_in(&[dir], result).await,
             }
@@ -173,7 +174,7 @@ impl Attempt {
             if !self.is_retry() {
                 break;
             }
-            match Box::pin(fs.open_instead_of_create(who.uid, (dir, name), flags, wait_limit)).await {
+            match Box::pin(fs.files().open_instead_of_create(who.uid, (dir, name), flags, wait_limit)).await {
                 Err(error) if error.is(Refusal::NotFound) => {}
                 result => return self.finish(result),
             }

@@ -54,11 +54,11 @@ pub(crate) fn serve_with(
     volumes: Arc<Volumes>,
     notify: Option<Arc<crate::notify::Notifier>>,
     Attached { fd, identity }: Attached,
-    options @ &MountOptions { compat32, .. }: &MountOptions,
+    &MountOptions { compat32, .. }: &MountOptions,
 ) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let can_expire_entries = Arc::new(AtomicBool::new(false));
-    let router = Arc::new(Router::new(volumes.clone(), options));
+    let router = Arc::new(Router::new(volumes.clone()));
     let filesystem = KfsFuse {
         retries: Retries::new(router.clone(), tokio::runtime::Handle::current()),
         router,

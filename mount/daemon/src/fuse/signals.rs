@@ -48,7 +48,7 @@ async fn interrupted(watcher: Watcher, client: Client, tid: u32, kind: Kind) {
         loop {
             // A handled signal stays pending during the call, so after a signal this loop polls for an outage.
             watcher.interrupted(tid, kind).await;
-            if client.silence() >= OUTAGE_THRESHOLD {
+            if client.health().silence() >= OUTAGE_THRESHOLD {
                 return;
             }
         }

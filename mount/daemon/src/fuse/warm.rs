@@ -1,7 +1,6 @@
 //! Translates the ioctl of `kfs warm`.
 
-use super::KfsFuse;
-use super::convert::route_errno;
+use super::{KfsFuse, routed};
 use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
 use kfs_routing::is_virtual;
 use kfs_sys::interrupt::Kind;
@@ -14,17 +13,12 @@ impl KfsFuse {
             return reply.error(Errno::EOPNOTSUPP);
         }
         let Some(request) = decode(data) else { return reply.error(Errno::EINVAL) };
-        let fs = match self.router.readable(ino.0) {
-            Ok(fs) => fs,
-            Err(error) => return reply.error(route_errno(error)),
-        };
+        let fs = routed!(reply, self.router.readable(ino.0));
         let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
-        let work = async move { fs.warm(fh.0, request, &wait_limit).await };
-        self.run_call("ioctl", reply, work, |reply, result| {
-            match result.and_then(|response| encode(&response).ok_or(Errno::EIO)) {
-                Ok(buffer) => reply.ioctl(0, &buffer),
-                Err(errno) => reply.error(errno),
-            }
+        let work = async move { fs.files().warm(fh.0, request, &wait_limit).await };
+        self.run_call("ioctl", reply, work, |reply, response| match encode(&response) {
+            Some(buffer) => reply.ioctl(0, &buffer),
+            None => reply.error(Errno::EIO),
         });
     }
 }

@@ -5,7 +5,7 @@
 use super::losses::LossFinder;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
-use kfs_fs::Fs;
+use kfs_client::LossMark;
 use kfs_routing::Volumes;
 use kfs_sys::mountinfo::MountIdentity;
 use std::process::{Command, Stdio};
@@ -44,10 +44,10 @@ async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdent
         "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then. \
          If that fails, the mount's log names the journal and the cause"
     );
-    let is_in_use = volumes.all().iter().any(Fs::has_open_files);
+    let is_in_use = volumes.all().iter().any(|fs| fs.flusher().has_open_files());
     let mapped = if is_in_use { write_mapped(volumes, identity).await } else { Ok(()) };
     let (all, wait_limit) = (volumes.all(), volumes.root().client().patience().without_timeout());
-    let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&wait_limit))).await;
+    let replies = join_all(all.iter().map(|fs| fs.flusher().wait_for_replies(&wait_limit))).await;
     volumes.fsync_all(&wait_limit).await?;
     let saved = volumes.save_conflicts().await;
     losses.scan().await?;
@@ -61,7 +61,8 @@ async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdent
     }
     conflicts?;
     replies.into_iter().collect::<Result<(), _>>()?;
-    let lost: u64 = all.iter().map(|fs| fs.client().lost_changes()).sum();
+    let lost = all.iter().filter_map(|fs| fs.client().durability().check(LossMark::LOGIN).err());
+    let lost: u64 = lost.map(|changes| changes.count).sum();
     ensure!(lost == 0, "Kafka has lost changes of this mount ({lost}); mount again and repeat them");
     mapped
 }
@@ -70,7 +71,7 @@ async fn flush(volumes: &Arc<Volumes>, losses: &LossFinder, identity: MountIdent
 /// mount could keep the daemon from exiting.
 async fn write_mapped(volumes: &Volumes, identity: MountIdentity) -> Result<()> {
     let Some(mount) = spawn_blocking(move || identity.now()).await? else {
-        join_all(volumes.all().iter().map(Fs::write_out_mappings)).await;
+        join_all(volumes.all().iter().map(|fs| fs.flusher().write_out_mappings())).await;
         return Ok(());
     };
     let sync = move || Command::new("sync").arg("-f").arg(mount.mountpoint()).stdin(Stdio::null()).status();

@@ -4,6 +4,10 @@
 //! the losses that the user's earlier mount of this directory has not reported.
 
 use crate::locate::{locate, read_metadata};
+use kfs_base::escape::{quoted, shown};
+use kfs_base::mutex::lock;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use kfs_client::{CallError, Client};
 use kfs_engines::history::{versions, when::version_id};
 use kfs_engines::remote::place::{path_of, share_path};
@@ -12,11 +16,8 @@ use kfs_fs::Fs;
 use kfs_routing::Volumes;
 use kfs_sys::control::note_file;
 use kfs_sys::exposed::Exposed;
-use kfs_sys::text::{quoted, shown};
 use proto::Ino;
-use proto::message::{Mark, Outcome, View};
-use proto::mutex::lock;
-use proto::small_file::{self, Survives};
+use proto::message::{Attr, Mark, View};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -60,7 +61,7 @@ impl LossFinder {
     pub fn start(volumes: Arc<Volumes>, mountpoint: &Path, remote_root: PathBuf, strays: Option<Strays>) -> Arc<Self> {
         let mountpoint = mountpoint.to_owned();
         let finder = Arc::new(Self { volumes, mountpoint, remote_root, strays: strays.into(), has_copy: false.into() });
-        finder.take_note(&finder.copy()).lines().for_each(|what| finder.volumes.root().note_loss(what));
+        finder.take_note(&finder.copy()).lines().for_each(|what| finder.volumes.root().flusher().note_loss(what));
         let scanning = finder.clone();
         tokio::spawn(async move {
             loop {
@@ -76,15 +77,16 @@ impl LossFinder {
     /// Records the new losses. Fails in an outage, and leaves the rest for the next scan.
     pub async fn scan(&self) -> Result<(), CallError> {
         let (mut strays, root, home) = (self.strays.lock().await, self.volumes.root(), self.volumes.home());
-        strays.iter_mut().flat_map(|strays| strays.collect(&self.mountpoint)).for_each(|what| root.note_loss(&what));
-        self.take_left().lines().for_each(|what| root.note_loss(what));
-        for ino in home.interrupted_files() {
+        let collected = strays.iter_mut().flat_map(|strays| strays.collect(&self.mountpoint));
+        collected.for_each(|what| root.flusher().note_loss(&what));
+        self.take_left().lines().for_each(|what| root.flusher().note_loss(what));
+        for ino in home.handles().interrupted_files() {
             match self.describe_interrupted(ino).await {
-                Ok(what) => what.iter().for_each(|what| root.note_loss(what)),
+                Ok(what) => what.iter().for_each(|what| root.flusher().note_loss(what)),
                 Err(error @ CallError::TimedOut { .. }) => return Err(error),
-                Err(_) => root.note_loss(&interrupted(&format!("inode {}", ino.0))),
+                Err(_) => root.flusher().note_loss(&interrupted(&format!("inode {}", ino.0))),
             }
-            home.set_interrupted(ino, false);
+            home.handles().set_interrupted(ino, false);
         }
         Ok(())
     }
@@ -93,12 +95,14 @@ impl LossFinder {
     pub fn all(&self) -> Vec<String> {
         // A loss that the user has seen must not wait for the next scan to survive a kill.
         self.update_copy();
-        self.of_each_volume(|fs| fs.losses().described().into_iter().chain(fs.client().unsaved_conflicts()).collect())
+        self.of_each_volume(|fs| {
+            fs.flusher().losses().described().into_iter().chain(fs.client().durability().unsaved_conflicts()).collect()
+        })
     }
 
     /// The losses since the last call.
     pub fn take_unreported(&self) -> Vec<String> {
-        let losses = self.of_each_volume(|fs| fs.losses().take_unreported());
+        let losses = self.of_each_volume(|fs| fs.flusher().losses().take_unreported());
         self.update_copy();
         losses
     }
@@ -106,7 +110,7 @@ impl LossFinder {
     /// Keeps the unreported losses in a file, which the next mount reads if this one is killed.
     fn update_copy(&self) {
         let mut has_copy = lock(&self.has_copy);
-        let lines = as_lines(self.of_each_volume(|fs| fs.losses().unreported()));
+        let lines = as_lines(self.of_each_volume(|fs| fs.flusher().losses().unreported()));
         if !lines.is_empty() {
             self.write_note(&self.copy(), &lines);
         } else if *has_copy {
@@ -148,7 +152,7 @@ impl LossFinder {
 
     /// Losses name the user's files, so another login must not get them.
     fn note(&self) -> String {
-        let user = self.volumes.home().own_key();
+        let user = self.volumes.home().account().own_key();
         format!("losses-{}-{}", user.home.0, user.name)
     }
 
@@ -173,7 +177,7 @@ impl LossFinder {
             None if ino.namespace() == home.namespace() => home.clone(),
             None => return Err(CallError::ShutOut),
         };
-        let Some(Outcome::Entry(attr)) = read_metadata(&client, View::Getattr { ino }).await? else { return Ok(None) };
+        let Some(attr) = read_metadata::<Attr>(&client, View::Getattr { ino }).await? else { return Ok(None) };
         if attr.nlink == 0 {
             return Ok(None);
         }

@@ -2,10 +2,10 @@
 
 use super::Control;
 use crate::metrics::declare_errors;
+use kfs_base::metrics::{Endpoint, Scrape, Source};
 use kfs_client::metrics::collect_client;
 use kfs_fs::disk_cache::DiskCache;
 use kfs_routing::Volumes;
-use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -44,13 +44,13 @@ impl Source for MountMetrics {
         let Some(volumes) = self.0.get().and_then(Weak::upgrade) else { return collect_client(scrape, false, 0) };
         let (client, pending) = (volumes.root().client(), Control::pending(&volumes));
         let status = client.status();
-        collect_client(scrape, status.online && !client.is_login_refused(), pending.bytes);
+        collect_client(scrape, status.online && !client.health().is_login_refused(), pending.bytes);
         scrape.gauge("kfs_mount_pending_requests", "Requests without a reply.", pending.changes as f64);
         if let Some(journal) = status.journal {
             scrape.gauge("kfs_mount_journal_bytes", "Size of the journal.", journal.bytes as f64);
             scrape.disk(journal.path.parent().unwrap_or(&journal.path));
         }
-        if let Some(cache) = volumes.root().tier().map(DiskCache::status) {
+        if let Some(cache) = volumes.root().config().tier.as_deref().map(DiskCache::status) {
             scrape.counter("kfs_mount_disk_cache_hits_total", "Chunks found in the disk cache.", cache.hits);
             scrape.counter("kfs_mount_disk_cache_misses_total", "Chunks not found in the disk cache.", cache.misses);
         }

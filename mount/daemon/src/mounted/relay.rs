@@ -24,12 +24,12 @@ impl Host for MountHost {
 
     fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
         let fs = self.0.get(dir.namespace())?;
-        fs.cached_entry(dir, name).filter(|_| fs.client().unanswered().is_empty())
+        fs.cached().cached_entry(dir, name).filter(|_| fs.client().durability().unanswered().is_empty())
     }
 
     async fn flush(&self, namespace: NamespaceId) -> Option<Client> {
         let fs = self.0.get(namespace)?;
-        if let Err(error) = fs.sync_all(FLUSH_TIMEOUT).await {
+        if let Err(error) = fs.flusher().sync_all(FLUSH_TIMEOUT).await {
             tracing::debug!("{error}");
         }
         // In the mount's own session the barrier follows its changes without recalling its delegations.

@@ -1,8 +1,8 @@
 //! What a mount reports over its control socket. `kfs status --json` prints these keys, so they never change.
 
 use kfs_client::ClientStatus;
+use kfs_client::Speed;
 use kfs_client::conflicts::Conflicts;
-use kfs_client::speed::Speed;
 use kfs_fs::disk_cache::DiskCacheStatus;
 use kfs_fs::{MemoryCacheStatus, Unsent};
 use kfs_routing::ShareStatus;
@@ -12,9 +12,11 @@ use serde::{Deserialize, Serialize};
 /// Mounts of earlier releases lack some keys.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct MountStatus {
+pub struct MountStatus {
     pub client: ClientStatus,
     pub shares: Vec<ShareStatus>,
+    /// One message for each share whose members wait for the owner's confirmation.
+    pub suspensions: Vec<String>,
     pub dirty_bytes: u64,
     /// Since 0.1.4.
     pub pending_bytes: Option<u64>,

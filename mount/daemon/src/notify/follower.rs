@@ -42,7 +42,7 @@ impl Follower {
             true => (mounted.client().sibling().await?, ROOT),
             false => (notifier.volumes.home().open_share(root.namespace(), None).await?, root.0),
         };
-        client.skip_recalls();
+        client.requests().skip_recalls();
         let tree = Tree::live(Session::Direct(client.clone()), root);
         let feed = open_feed(&client, &tree).await;
         if feed.is_err() {
@@ -88,7 +88,10 @@ impl Follower {
                 self.deliver_tree(walk).await?;
             }
             if std::mem::take(&mut self.has_new_dirs) {
-                sleep(WATCH_DELAY + Duration::from_millis(WATCH_ROUND_TRIPS * self.feed.client.trips().least_ms)).await;
+                sleep(
+                    WATCH_DELAY + Duration::from_millis(WATCH_ROUND_TRIPS * self.feed.client.health().trips().least_ms),
+                )
+                .await;
             }
         }
         if page.changes.iter().any(|change| change.kind == ChangeKind::Rescan) {

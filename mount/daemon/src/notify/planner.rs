@@ -58,9 +58,8 @@ impl Planner<'_> {
 
     async fn appeared(&self, place: Place, mut kind: FileKind) -> Result<Event, WatchError> {
         if kind == FileKind::Symlink
-            && self.notifier.has_share_dirs
             && let Some(link) = self.dirs.lookup(place.clone()).await?
-            && self.tree.is_share_link(&link).await?
+            && link.folder_of().is_some()
         {
             kind = FileKind::Dir;
         }
@@ -132,8 +131,8 @@ impl Planner<'_> {
 
     async fn is_current(&self, place: &Place, held: &Stat) -> Result<bool, WatchError> {
         // Under a delegation, the server may not have this mount's own changes yet.
-        let cached =
-            self.notifier.volumes.get(self.client.namespace()).and_then(|fs| fs.leased_inode(place.0, &place.1));
+        let fs = self.notifier.volumes.get(self.client.namespace());
+        let cached = fs.and_then(|fs| fs.cached().leased_inode(place.0, &place.1));
         if is_virtual(held.ino) || cached == Some(Ino(held.ino)) {
             return Ok(true);
         }

@@ -1,7 +1,7 @@
 //! Decides the size of a mount's journal.
 
+use kfs_config::MountConfig;
 use kfs_sys::mountinfo;
-use proto::config::MountConfig;
 use std::path::Path;
 
 /// The filesystems that end with their container, or at a reboot.

@@ -4,10 +4,10 @@
 //! its last file is closed. Until then the two processes are separate clients, which the server keeps coherent.
 
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::shown;
 use kfs_sys::control::{self, Pending};
 use kfs_sys::mountinfo::{MountEntry, MountIdentity, MountpointState, carries_mounts, examine};
 use kfs_sys::options::MountOptions;
-use kfs_sys::text::shown;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -107,7 +107,7 @@ mod tests {
         let old = reported(
             [
                 "uid=5,gid=6,umask=027,noatime,sync,dirsync,allow_other,timeout=1500ms,hard,umount_timeout=2m,cache=8M",
-                r#"cache_dir="/a,b c",cache_dir_size=1G,journal=16M,credential=/é,config=/c,share_dirs,notify"#,
+                r#"cache_dir="/a,b c",cache_dir_size=1G,journal=16M,credential=/é,config=/c,notify"#,
                 "offline_reads,compat32,idmap=user,metrics=9100,prefix=p,bwlimit=1536K",
             ]
             .into_iter(),
@@ -115,5 +115,11 @@ mod tests {
         let again = Vec::from_iter(old.iter().map(|(name, value)| typed(name, value).unwrap()));
         assert_eq!(reported(again.iter().map(String::as_str)), old);
         assert_eq!(typed("config", r#""/a\nb""#), None);
+    }
+
+    #[test]
+    fn the_former_options_for_shares_are_accepted_and_dropped() {
+        let old = ["share_dirs", "hide_shares"].map(|name| typed(name, "").unwrap());
+        assert_eq!(reported(old.iter().map(String::as_str)), BTreeMap::new());
     }
 }

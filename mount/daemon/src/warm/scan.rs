@@ -1,19 +1,17 @@
 //! Lists the files of a tree in a mount, and divides their data into steps.
 //!
-//! The walk is depth-first in listing order, which the mount prefetches. It stays on one filesystem, and follows only
-//! the symlinks that stand for shared folders.
+//! The walk is depth-first in listing order, which the mount prefetches. It stays on one filesystem, and follows no
+//! symlink but the one that it starts at.
 
 use anyhow::{Context, Result};
-use kfs_engines::remote::place::is_link_target;
+use kfs_base::escape::shown;
 use kfs_engines::report::{Reporter, Work};
-use kfs_sys::text::shown;
 use kfs_sys::warm::STEP_BYTES;
 use rustix::fs::{Access, SeekFrom};
 use rustix::io::Errno;
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +45,9 @@ pub struct Step<'a> {
 impl Inventory {
     pub fn scan(root: &Path, reporter: &dyn Reporter) -> Result<Inventory> {
         let (device, bar) = (root.metadata()?.dev(), reporter.progress(Work::Entries("listing")));
-        let (mut inventory, mut pending) = (Inventory::default(), vec![root.to_owned()]);
+        // The slash leads through a symlink such as `Shared`.
+        let root = if root.is_dir() { root.join("") } else { root.to_owned() };
+        let (mut inventory, mut pending) = (Inventory::default(), vec![root]);
         while let Some(path) = pending.pop() {
             match inventory.visit(&path, device) {
                 Ok(children) => {
@@ -78,15 +78,11 @@ impl Inventory {
 
     /// Adds a path to the inventory. Returns its entries if it is a directory.
     fn visit(&mut self, path: &Path, device: u64) -> io::Result<Vec<PathBuf>> {
-        let mut meta = path.symlink_metadata()?;
-        if meta.is_symlink() && is_link_target(path.read_link()?.as_os_str().as_bytes()) {
-            meta = path.metadata()?;
-        }
+        let meta = path.symlink_metadata()?;
         if meta.dev() != device || !self.inodes.insert(meta.ino()) {
             return Ok(Vec::new());
         }
-        // The slash leads through the link of a shared folder.
-        self.paths.push(if meta.is_dir() { path.join("") } else { path.to_owned() });
+        self.paths.push(path.to_owned());
         if meta.is_dir() {
             return fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect();
         }

@@ -3,8 +3,7 @@
 //! The kernel leaves this to the mount (`FUSE_HANDLE_KILLPRIV_V2`). Otherwise it would request `security.capability`
 //! before every write, and the attributes before every chown.
 
-use super::attrs::{SetAttr, SetTime};
-use crate::Fs;
+use super::{Attributes, SetAttr, SetTime};
 use crate::error::FsError;
 use kfs_client::WaitLimit;
 use proto::message::{Attr, FileKind, Refusal, Rights};
@@ -33,7 +32,7 @@ impl SetAttr {
     }
 }
 
-impl Fs {
+impl Attributes {
     /// Fails unless `uid` owns the inode or `acts_as_owner` returns true. The kernel has checked attributes from the
     /// time of the open, and another mount may have changed the owner since.
     pub async fn is_owner(
@@ -44,24 +43,24 @@ impl Fs {
         acts_as_owner: impl FnOnce() -> bool,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let ino = self.ino(ino);
+        let ino = self.kernel.ino(ino);
         if uid == 0 {
             return Ok(());
         }
-        let attr = self.volume().meta().attr(ino, timeout).await?;
+        let attr = self.meta.attr(ino, timeout).await?;
         // Before Linux 5.11, the kernel clears these bits with a setattr on behalf of the writer.
         let clears_setid =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
-        if self.shown_uid(attr.uid) == uid || clears_setid || acts_as_owner() {
+        if self.stats.shown_uid(attr.uid) == uid || clears_setid || acts_as_owner() {
             return Ok(());
         }
         Err(FsError::refused(Refusal::NotPermitted))
     }
 
-    /// Whether an open file may have setuid, setgid or capabilities, so that a write needs [`Fs::disarm`] first.
+    /// Whether an open file may have setuid, setgid or capabilities, so that a write needs [`Self::disarm`] first.
     pub fn is_armed(&self, ino: u64) -> bool {
-        let ino = self.ino(ino);
-        let known = self.volume().meta().last_attr(ino);
+        let ino = self.kernel.ino(ino);
+        let known = self.meta.cache().last_attr(ino);
         known.is_none_or(|attr| attr.mode & (SETUID | SETGID) != 0 || has_capability(&attr))
     }
 
@@ -74,7 +73,7 @@ impl Fs {
         is_in_group: impl FnOnce(u32) -> bool,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let attr = self.volume().meta().last_or_fetch_attr(self.ino(ino), timeout).await?;
+        let attr = self.meta.last_or_fetch_attr(self.kernel.ino(ino), timeout).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, timeout).await?;
         }
@@ -84,7 +83,7 @@ impl Fs {
         }
         self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, timeout).await?;
         // The reply to a write carries no attributes, so the kernel would keep the old mode.
-        self.inner.kernel.attributes_changed(self.ino(ino));
+        self.kernel.attributes_changed(self.kernel.ino(ino));
         Ok(())
     }
 
@@ -98,12 +97,12 @@ impl Fs {
         is_in_group: impl FnOnce(u32) -> bool,
         timeout: &WaitLimit,
     ) -> Result<SetAttr, FsError> {
-        let ino = self.ino(ino);
+        let ino = self.kernel.ino(ino);
         let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.volume().meta().last_or_fetch_attr(ino, timeout).await?;
+        let attr = self.meta.last_or_fetch_attr(ino, timeout).await?;
         let mode = self.mode_without_setid(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);
@@ -115,7 +114,7 @@ impl Fs {
     /// not execute the file.
     fn mode_without_setid(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
         let mode = without_setid(attr.mode);
-        if mode & SETGID == 0 || is_in_group(self.stat(attr).gid) { mode } else { mode & !SETGID }
+        if mode & SETGID == 0 || is_in_group(self.stats.stat(attr).gid) { mode } else { mode & !SETGID }
     }
 }
 

@@ -10,11 +10,10 @@ use crate::context::Extent;
 use crate::error::FsError;
 use crate::metrics::CacheReads;
 use bytes::Bytes;
-use kfs_client::content::decrypt;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use kfs_client::{CallError, Reader, WaitLimit};
-use proto::bytes_lru::BytesLru;
 use proto::chunk::ChunkName;
-use proto::mutex::lock;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
@@ -141,7 +140,7 @@ impl Chunks {
             return Ok(sealed);
         }
         self.count_wait(reader);
-        self.download_and_cache(name, self.context.client().download(name, reader, timeout)).await
+        self.download_and_cache(name, self.context.client().content().download(name, reader, timeout)).await
     }
 
     /// Awaits a download and adds the result to the disk cache.
@@ -177,11 +176,15 @@ impl Chunks {
         let guard = LoadGuard { blocks, name: extent.chunk, cell: Some(blocks.loading(&extent.chunk)) };
         let cell = guard.cell.as_ref().expect("taken only when dropped");
         let load = cell.get_or_try_init(|| async {
-            let plain =
-                decrypt(self.context.client(), extent.key.clone(), extent.chunk.hash, extent.len, download.await?);
+            let plain = self.context.client().content().decrypt(
+                extent.key.clone(),
+                extent.chunk.hash,
+                extent.len,
+                download.await?,
+            );
             plain.await.map_err(|reason| FsError::Sealed { what: "content", reason })
         });
-        let progress = || self.context.client().download_progress();
+        let progress = || self.context.client().content().download_progress();
         Ok(timeout.wait_for_content(load, progress).await??.clone())
     }
 }

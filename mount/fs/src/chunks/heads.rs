@@ -4,10 +4,10 @@ use super::Chunks;
 use crate::context::Extent;
 use crate::error::FsError;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use lru::LruCache;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -47,7 +47,8 @@ impl Chunks {
     /// [`Chunks::block`], which also reports errors.
     pub async fn head(&self, extent: &Extent, len: u32, timeout: &WaitLimit) -> Result<Option<Bytes>, FsError> {
         let head = self.heads.of(extent.chunk);
-        let mut head = timeout.wait_for_content(head.lock(), || self.context.client().download_progress()).await?;
+        let mut head =
+            timeout.wait_for_content(head.lock(), || self.context.client().content().download_progress()).await?;
         let cached = head.len() as u32;
         if cached < len {
             if self.context.serves_stale() || self.is_local(&extent.chunk).await {

@@ -36,7 +36,7 @@ impl Chunks {
             }
         }
         if let Some(reader) = reader.filter(|_| !loading.is_empty()) {
-            self.context.client().hurry(&loading, reader);
+            self.context.client().content().hurry(&loading, reader);
         }
         let slots: Vec<_> = missing.iter().map_while(|extent| self.try_prefetch_permit(extent.len as usize)).collect();
         let missing: Vec<_> = missing.into_iter().cloned().zip(slots).collect();
@@ -71,7 +71,7 @@ impl Chunks {
         if !names.is_empty() {
             self.count_wait(reader);
         }
-        let downloads = self.context.client().download_all(&names, reader);
+        let downloads = self.context.client().content().download_all(&names, reader);
         missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.prefetch(ahead, Some(download), reader));
     }
 
@@ -88,8 +88,10 @@ impl Chunks {
             // A failed prefetch is ignored: the read retries it and reports the error.
             let _ = match download {
                 Some(download) => {
-                    let download = chunks
-                        .download_and_cache(&extent.chunk, chunks.context.client().downloaded(download, &timeout));
+                    let download = chunks.download_and_cache(
+                        &extent.chunk,
+                        chunks.context.client().content().downloaded(download, &timeout),
+                    );
                     chunks.block_from(&extent, download, &timeout).await
                 }
                 None => chunks.block(&extent, reader, &timeout).await,

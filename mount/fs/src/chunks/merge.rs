@@ -9,12 +9,12 @@
 
 use super::Chunks;
 use crate::context::MergeFrom;
+use kfs_base::mutex::lock;
 use kfs_client::content::inline_piece;
-use kfs_client::{Submitted, part};
+use kfs_client::{Request, Submitted, part};
 use proto::Ino;
 use proto::chunk::ChunkName;
 use proto::message::{Op, StoredExtent, Upload};
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -89,10 +89,10 @@ impl Chunks {
     fn merge(&self, (ino, offset): (Ino, u64), run: Run) -> Option<Submitted> {
         let parts = run.iter().map(|(chunk, from, len)| part(&self.blocks.get(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
-        let sealed = self.context.keys().seal_content(&plain).ok()?;
+        let sealed = self.context.client().content().encrypt_now(&plain).ok()?;
         let piece = Box::new(inline_piece(&sealed, offset, plain.len() as u32, 0));
         let merge = Upload::Merge { ino, piece, of: Upload::digest(run.into_iter()) };
-        Some(self.context.client().submit(Op::Upload(merge), sealed.sealed))
+        Some(self.context.client().requests().submit(Request::new(Op::Upload(merge)).with_payload(sealed.sealed)))
     }
 }
 

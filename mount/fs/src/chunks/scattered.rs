@@ -6,11 +6,11 @@ use super::Chunks;
 use crate::context::{Extent, Part};
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::content::{ChunkPart, read_blocks};
+use kfs_base::mutex::lock;
+use kfs_client::content::ChunkPart;
 use kfs_client::{Reader, WaitLimit};
 use lru::LruCache;
 use proto::chunk::ChunkName;
-use proto::mutex::lock;
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 
@@ -76,7 +76,7 @@ impl Chunks {
         let started = tokio::time::Instant::now();
         let on_reply = |started, bytes| self.record_download(started, bytes);
         let wanted = (name, &extent.key, extent.chunk_from, extent.len);
-        match read_blocks(self.context.client(), wanted, reader, timeout, on_reply).await? {
+        match self.context.client().content().read_blocks(wanted, reader, timeout, on_reply).await? {
             Some(ChunkPart::Plain(data)) => {
                 self.blocks.reads.count(false);
                 Ok(Some(data))

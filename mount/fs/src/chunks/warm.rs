@@ -51,7 +51,7 @@ impl Chunks {
         if timeout.wait(disk_cache.refresh(&extent.chunk)).await? {
             return Ok(Ok(()));
         }
-        let sealed = self.context.client().download(&extent.chunk, None, timeout).await?;
+        let sealed = self.context.client().content().download(&extent.chunk, None, timeout).await?;
         Ok(timeout.wait(disk_cache.store(&extent.chunk, sealed)).await?)
     }
 }

@@ -11,6 +11,8 @@ pub struct FsConfig {
     pub owners: Owners,
     /// The secondary groups of the user in `owners`, which are shown in spite of [`Owners::every_gid`].
     pub own_groups: Vec<u32>,
+    /// Whether only the mounting user can enter the mount.
+    pub is_private: bool,
     /// The size of the memory cache for decrypted content.
     pub cache_bytes: usize,
     /// The size of the buffer for unacknowledged writes. A write waits while the buffer is full.
@@ -27,6 +29,15 @@ pub struct FsConfig {
     pub dirs: DirBounds,
     /// When to merge small extents after a read. `None` disables merging, as a read-only mount must.
     pub merge_from: Option<MergeFrom>,
+    /// Whether unlink, rename and truncate check first that the rest of a save could follow during an outage, and
+    /// fallocate checks the quota. Quota stays reserved for that. Without this, only `O_TRUNC` is guarded.
+    pub guard_saves: bool,
+    /// Whether creates in quick succession keep or take a directory's delegation although other clients use it.
+    pub bursts: bool,
+    /// Whether the change feed records closes. The caller must then use [`crate::Files::note_access_mode`].
+    pub close_reports: bool,
+    /// Whether cached names, attributes and content stay readable while the server is unreachable. They may be stale.
+    pub offline_reads: bool,
 }
 
 impl FsConfig {
@@ -37,6 +48,7 @@ impl FsConfig {
         FsConfig {
             owners,
             own_groups: Vec::new(),
+            is_private: false,
             cache_bytes: FsConfig::CACHE_BYTES,
             dirty_bytes: FsConfig::DIRTY_BYTES,
             inline_bytes: INLINE_BYTES,
@@ -44,6 +56,10 @@ impl FsConfig {
             relatime: false,
             tier: None,
             merge_from: None,
+            guard_saves: false,
+            bursts: false,
+            close_reports: false,
+            offline_reads: false,
             dirs: DirBounds::default(),
         }
     }

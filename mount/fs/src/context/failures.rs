@@ -1,8 +1,8 @@
 //! Errors of background work, kept until a write, fsync or close can report them.
 
 use crate::error::FsError;
+use kfs_base::mutex::lock;
 use proto::Ino;
-use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -5,40 +5,31 @@ use crate::error::FsError;
 use kfs_client::CallError;
 use proto::clock::monotonic_ms;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How often a waiting operation checks the connection.
 const POLL: Duration = Duration::from_millis(250);
 
 impl Context {
-    pub fn enable_offline_reads(&self) {
-        self.offline_reads.store(true, Ordering::Relaxed);
-    }
-
-    pub fn has_offline_reads(&self) -> bool {
-        self.offline_reads.load(Ordering::Relaxed)
-    }
-
     /// Whether reads may use cached data without a lease right now. A user who was locked out gets none.
     pub fn serves_stale(&self) -> bool {
-        self.has_offline_reads()
-            && self.client.is_stalled()
-            && !self.client.is_login_refused()
-            && !self.client.home().is_login_refused()
+        self.config.offline_reads
+            && self.client.health().is_stalled()
+            && !self.client.health().is_login_refused()
+            && !self.client.home().health().is_login_refused()
             && self.leases().allow_stale(monotonic_ms())
     }
 
     /// With `offline_reads`, the disk cache also takes the content that is not downloaded as a chunk.
     pub fn keep_for_offline(&self, hash: [u8; 32], sealed: &[u8]) {
-        if let Some(disk_cache) = self.config.tier.as_ref().filter(|_| self.has_offline_reads()) {
+        if let Some(disk_cache) = self.config.tier.as_ref().filter(|_| self.config.offline_reads) {
             disk_cache.put_copy(hash, sealed);
         }
     }
 
     /// Waits for `request`, unless stale data may be served and `stale` finds some.
     pub async fn or_stale<T>(&self, request: Pin<&mut impl Future<Output = T>>, stale: impl Fn() -> Option<T>) -> T {
-        if !self.has_offline_reads() {
+        if !self.config.offline_reads {
             return request.await;
         }
         let cached = || self.serves_stale().then(&stale).flatten();
@@ -71,7 +62,7 @@ impl Context {
         is_known: bool,
         fallback: impl FnOnce() -> T,
     ) -> Result<T, FsError> {
-        let is_unreachable = || is_known && self.client.is_stalled() || self.client.is_offline();
+        let is_unreachable = || is_known && self.client.health().is_stalled() || self.client.health().is_offline();
         tokio::select! {
             biased;
             reply = request => match reply {
@@ -84,7 +75,7 @@ impl Context {
 
     /// Returns once the client is offline.
     pub async fn until_offline(&self) {
-        poll(|| self.client.is_offline().then_some(())).await;
+        poll(|| self.client.health().is_offline().then_some(())).await;
     }
 }
 

@@ -2,12 +2,12 @@
 //!
 //! Allocating a range checks the quota, but reserves no space. The range only becomes part of the file.
 
-use super::write::WriteHow;
-use crate::Fs;
+use super::{Files, WriteHow};
 use crate::error::FsError;
 use crate::read::Seek;
 use crate::write::{File, FileHandle, Progress};
 use kfs_client::{Reservation, WaitLimit};
+use proto::Ino;
 use proto::message::{AttrChange, FallocateHow, Range, Refusal, Resource, Upload};
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub const COPIED_HERE_BYTES: u64 = 64 << 10;
 /// The longest wait for a copy's reservation. In an outage, the copy must still be submitted, so that it is retried.
 const RESERVE_WAIT: Duration = Duration::from_secs(2);
 
-impl Fs {
+impl Files {
     /// fallocate(2). Punching a hole always waits for the server.
     pub async fn fallocate(
         &self,
@@ -28,23 +28,22 @@ impl Fs {
         how: FallocateHow,
         timeout: &WaitLimit,
     ) -> Result<(), FsError> {
-        let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume();
-        volume.locks().check_locks(&handle)?;
+        let handle = self.handle(handle)?;
+        self.locks.check_locks(&handle)?;
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        let is_reserved = || volume.client().take_room(Resource::Bytes, len as usize).is_some();
-        if self.guards_saves() && how != FallocateHow::Clear && !is_reserved() {
+        let is_reserved = || self.context.client().quota().take_room(Resource::Bytes, len as usize).is_some();
+        if self.context.config().guard_saves && how != FallocateHow::Clear && !is_reserved() {
             // Only the replies show how much of the range is filled already.
-            volume.writer().wait_acknowledged(handle.file(), timeout).await?;
-            self.check_quota_for(ino, offset..end, timeout).await?;
+            self.writer.wait_acknowledged(handle.file(), timeout).await?;
+            self.quota.check_quota_for(ino, offset..end, timeout).await?;
         }
         if len > 0 && !how.clears() && self.allocate_locally(handle.file(), offset..end, how, timeout).await? {
             return Ok(());
         }
-        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
-        volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
+        self.writer.wait_acknowledged(handle.file(), timeout).await?;
+        self.changes.allocate_remotely(ino, offset..end, how, self.writer.files().locked_in(ino), timeout).await
     }
 
     /// Completes an allocation that clears nothing. After `false`, the caller must ask the server.
@@ -56,23 +55,22 @@ impl Fs {
         timeout: &WaitLimit,
     ) -> Result<bool, FsError> {
         let ino = file.ino();
-        let volume = self.volume();
-        if how.extends() && volume.meta().cached_attr(ino).is_none_or(|attr| self.stat(&attr).size < range.end) {
-            volume.writer().wait_acknowledged(file, timeout).await?;
-            volume.meta().wait_for_slot(timeout).await?;
-            return Ok(volume.writer().extend_locally(file, range).transpose()?.is_some());
+        if how.extends() && self.meta.cached_attr(ino).is_none_or(|attr| self.stats.stat(&attr).size < range.end) {
+            self.writer.wait_acknowledged(file, timeout).await?;
+            self.changes.wait_for_slot(timeout).await?;
+            return Ok(self.writer.extend_locally(file, range).transpose()?.is_some());
         }
         // Only the times change. Dirty data carries them, so that the writes around this call stay one extent.
-        if volume.writer().touch_dirty(file) {
+        if self.writer.touch_dirty(file) {
             return Ok(true);
         }
-        if volume.meta().write_delegation(ino).is_none() {
+        if self.changes.write_delegation(ino).is_none() {
             return Ok(false);
         }
-        volume.writer().wait_sent(file, timeout).await?;
-        volume.meta().wait_for_slot(timeout).await?;
-        let touch = AttrChange { mtime: Some(volume.client().now()), ..AttrChange::default() };
-        Ok(volume.writer().setattr_locally(ino, &touch).transpose()?.is_some())
+        self.writer.wait_sent(file, timeout).await?;
+        self.changes.wait_for_slot(timeout).await?;
+        let touch = AttrChange { mtime: Some(self.context.client().now()), ..AttrChange::default() };
+        Ok(self.writer.setattr_locally(ino, &touch).transpose()?.is_some())
     }
 
     /// Copies bytes between two files, or within one. Returns the count, which is short if the source ends or has too
@@ -87,7 +85,7 @@ impl Fs {
         len: u64,
         timeout: &WaitLimit,
     ) -> Result<u64, FsError> {
-        let (source, target) = (self.inner.handles.file(from)?, self.inner.handles.file(to)?);
+        let (source, target) = (self.handle(from)?, self.handle(to)?);
         let (from_ino, ino) = (source.ino(), target.ino());
         if from_ino != ino && len <= COPIED_HERE_BYTES {
             let data = self.read(from, offset, len as u32, timeout).await?;
@@ -97,24 +95,24 @@ impl Fs {
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), timeout).await?.into()),
             };
         }
-        let volume = self.volume();
         for handle in [&source, &target] {
-            volume.locks().check_locks(handle)?;
+            self.locks.check_locks(handle)?;
         }
         if let Some(copied) = self.copy_locally((&source, offset), (&target, to_offset), len).await? {
             return Ok(copied);
         }
         // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
         for handle in [&source, &target] {
-            volume.writer().wait_for(handle.file(), timeout, Progress::is_acknowledged).await?;
+            self.writer.wait_for(handle.file(), timeout, Progress::is_acknowledged).await?;
         }
         let range = || Range { ino: from_ino, offset, len };
-        let copy = || volume.meta().copy_remotely(range(), (ino, to_offset), volume.writer().locked_in(ino), timeout);
+        let copy =
+            || self.changes.copy_remotely(range(), (ino, to_offset), self.writer.files().locked_in(ino), timeout);
         match copy().await {
             // A copy cannot use reserved quota, such as that kept for the file which it replaces.
-            Err(error) if error.is(Refusal::QuotaExceeded) && self.guards_saves() => {
-                drop(self.reserve_exactly(ino, Resource::Bytes, len as usize, timeout).await?);
-                volume.client().free_unused();
+            Err(error) if error.is(Refusal::QuotaExceeded) && self.context.config().guard_saves => {
+                drop(self.quota.reserve_exactly(ino, Resource::Bytes, len as usize, timeout).await?);
+                self.context.client().quota().free_unused();
                 copy().await
             }
             copied => copied,
@@ -130,33 +128,32 @@ impl Fs {
         len: u64,
     ) -> Result<Option<u64>, FsError> {
         let ino = target.ino();
-        let volume = self.volume();
-        let (client, meta) = (volume.client(), volume.meta());
+        let client = self.context.client();
         let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
         let copy = |reserve: &mut dyn FnMut(u64) -> Option<Option<Reservation>>| {
-            let (from, on_refused) = ((source.ino(), offset), volume.writer().refusal_handler(ino));
+            let (from, on_refused) = ((source.ino(), offset), self.writer.refusal_handler(ino));
             let is_ready = is_plain(source) && is_plain(target);
-            is_ready.then(|| meta.copy_locally(from, (ino, to_offset), len, reserve, on_refused)).flatten().transpose()
+            is_ready
+                .then(|| self.changes.copy_locally(from, (ino, to_offset), len, reserve, on_refused))
+                .flatten()
+                .transpose()
         };
-        if !client.is_limited(Resource::Bytes) {
+        if !client.quota().is_limited(Resource::Bytes) {
             return copy(&mut |_| Some(None));
         }
-        let mut take = |bytes: u64| {
-            meta.has_reserved_clones().then(|| client.take_room(Resource::Bytes, bytes as usize)).flatten().map(Some)
-        };
+        let mut take = |bytes: u64| client.quota().take_room(Resource::Bytes, bytes as usize).map(Some);
         let mut needed = None;
         let copied = copy(&mut |bytes| take(*needed.insert(bytes)))?;
-        let Some(bytes) = needed.filter(|_| copied.is_none() && self.guards_saves()) else { return Ok(copied) };
+        let Some(bytes) = needed.filter(|_| copied.is_none() && self.context.config().guard_saves) else {
+            return Ok(copied);
+        };
         let timeout = &WaitLimit::within(RESERVE_WAIT);
-        if !meta.ask_about_reserved_clones(timeout).await {
-            return Ok(None);
-        }
         // After a failure the server decides, because holes need no quota.
-        drop(client.ask_for_room(Resource::Bytes, bytes as usize, false, timeout).await);
+        drop(client.quota().ask_for_room(Resource::Bytes, bytes as usize, false, timeout).await);
         let copied = copy(&mut take)?;
         if copied.is_none() {
             // A copy on the server cannot use what has just been reserved.
-            client.free_surplus();
+            client.quota().free_surplus();
         }
         Ok(copied)
     }
@@ -170,9 +167,14 @@ impl Fs {
         what: Seek,
         timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
-        let handle = self.inner.handles.file(handle)?;
-        let volume = self.volume();
-        let request = pin!(volume.reader().seek_in_range(&handle, offset..u64::MAX, what, timeout));
-        volume.context().or_stale(request, || self.stale_seek(handle.ino(), offset, what)).await
+        let handle = self.handle(handle)?;
+        let request = pin!(self.reader.seek_in_range(&handle, offset..u64::MAX, what, timeout));
+        self.context.or_stale(request, || self.stale_seek(handle.ino(), offset, what)).await
+    }
+
+    /// `SEEK_DATA` and `SEEK_HOLE` during an outage. Reports no holes, as lseek(2) allows.
+    fn stale_seek(&self, ino: Ino, offset: u64, what: Seek) -> Option<Result<Option<u64>, FsError>> {
+        let size = self.stats.stale_stat(ino)?.size;
+        Some(Ok((offset < size).then_some(if what == Seek::Data { offset } else { size })))
     }
 }

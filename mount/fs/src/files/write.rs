@@ -1,8 +1,8 @@
 //! The write calls, and the one loop that waits for whatever a write lacks.
 
-use super::quota::QuotaOutcome;
-use crate::Fs;
+use super::Files;
 use crate::error::FsError;
+use crate::quota::QuotaOutcome;
 use crate::write::{FileHandle, WriteAttempt};
 use kfs_client::{CallError, WaitLimit};
 use tokio::time::Instant;
@@ -18,16 +18,15 @@ pub struct WriteHow {
     pub syncs: bool,
 }
 
-impl Fs {
+impl Files {
     /// Buffers a write on the calling thread. Returns `None` if the write would have to wait.
     pub fn write_now(&self, handle: u64, offset: u64, data: &[u8], how: WriteHow) -> Result<Option<u32>, FsError> {
-        let handle = self.inner.handles.file(handle)?;
-        if (how.syncs && handle.bypasses()) || self.client().has_bwlimit() {
+        let handle = self.handle(handle)?;
+        if (how.syncs && handle.bypasses()) || self.context.client().content().has_bwlimit() {
             return Ok(None);
         }
-        let volume = self.volume();
-        let locked_in = volume.locks().session_for_write(&handle)?;
-        match volume.writer().try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
+        let locked_in = self.locks.session_for_write(&handle)?;
+        match self.writer.try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
             WriteAttempt::Written(written) => Ok(Some(written)),
             WriteAttempt::BufferFull | WriteAttempt::NoReservation | WriteAttempt::EndUnknown => Ok(None),
         }
@@ -35,7 +34,7 @@ impl Fs {
 
     /// Writes as the handle was opened: with `O_APPEND` to the end, whatever the offset.
     pub async fn write(&self, handle: u64, offset: u64, data: &[u8], timeout: &WaitLimit) -> Result<u32, FsError> {
-        let how = WriteHow { appends: self.inner.handles.file(handle)?.appends(), syncs: false };
+        let how = WriteHow { appends: self.handle(handle)?.appends(), syncs: false };
         self.write_as(handle, offset, data, how, timeout).await
     }
 
@@ -49,10 +48,10 @@ impl Fs {
         how: WriteHow,
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
-        let handle = self.inner.handles.file(number)?;
+        let handle = self.handle(number)?;
         let written = self.write_to(&handle, (offset, how.appends), data, timeout).await.inspect_err(|error| {
-            if self.is_outage(error) {
-                self.volume().writer().record_failed_write(&handle, (!how.appends).then_some(offset), data);
+            if self.saves.is_outage(error) {
+                self.writer.files().record_failed_write(&handle, (!how.appends).then_some(offset), data);
             }
         })?;
         if how.syncs && handle.bypasses() {
@@ -68,26 +67,25 @@ impl Fs {
         data: &[u8],
         timeout: &WaitLimit,
     ) -> Result<u32, FsError> {
-        self.client().pace_write(data.len(), timeout).await?;
+        self.context.client().content().pace_write(data.len(), timeout).await?;
         let started = Instant::now();
         let (mut data, mut reservation, mut end) = (data, None, None);
-        let volume = self.volume();
         loop {
-            let freed = volume.writer().buffer_freed();
+            let freed = self.writer.buffer_freed();
             tokio::pin!(freed);
             // Register before the attempt, so that no release of buffer space is missed.
             freed.as_mut().enable();
-            let locked_in = volume.locks().session_for_write(handle)?;
-            match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut reservation)? {
+            let locked_in = self.locks.session_for_write(handle)?;
+            match self.writer.try_write(handle, locked_in, (offset, appends), data, end, &mut reservation)? {
                 WriteAttempt::Written(written) => return Ok(written),
                 WriteAttempt::BufferFull => {}
                 WriteAttempt::EndUnknown => {
-                    volume.meta().wait_for_extent_changes(handle.ino(), timeout).await?;
-                    end = Some(volume.meta().attr(handle.ino(), timeout).await?.size);
+                    self.changes.wait_for_extent_changes(handle.ino(), timeout).await?;
+                    end = Some(self.meta.attr(handle.ino(), timeout).await?.size);
                     continue;
                 }
                 WriteAttempt::NoReservation => {
-                    match self.reserve_or_overwrite(handle, (offset, appends), data, timeout).await? {
+                    match self.quota.reserve_or_overwrite(handle, (offset, appends), data, timeout).await? {
                         QuotaOutcome::Reserved(reserved) => {
                             data = &data[..reserved.amount()];
                             (reservation, end) = (Some(reserved), None);
@@ -97,10 +95,10 @@ impl Fs {
                     }
                 }
             }
-            volume.writer().free_buffer();
+            self.writer.free_buffer();
             // The file's size may change during the wait.
             end = None;
-            match timeout.wait_for_content(freed, volume.client().gone_up()).await {
+            match timeout.wait_for_content(freed, self.context.client().requests().gone_up()).await {
                 Ok(()) => {}
                 Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
                 Err(error) => return Err(error.into()),

@@ -1,6 +1,6 @@
 //! Describes unacknowledged changes, for `kfs status` and for a mount that ends before it has sent everything.
 
-use crate::Fs;
+use super::Flusher;
 use kfs_client::{PendingChange, describe, describe_inode};
 use proto::Ino;
 use proto::message::{Op, Upload};
@@ -30,15 +30,14 @@ impl fmt::Display for Unsent {
     }
 }
 
-impl Fs {
+impl Flusher {
     /// The unacknowledged requests, oldest first, followed by buffered writes that are in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
-        let volume = self.volume();
-        let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
-        let mut changes = self.client().unanswered();
+        let path_of = |ino: Ino| self.meta.cache().last_path(self.context.root(), ino);
+        let mut changes = self.context.client().durability().unanswered();
         // Access times are best effort, and must neither delay nor fail an unmount.
         changes.retain(|change| !matches!(change.op, Op::Upload(Upload::Accessed { .. })));
-        let files = volume.writer().all_files();
+        let files = self.writer.files().all();
         let written: Vec<(Ino, usize)> =
             files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
         describe_unsent(&changes, &written, path_of)
@@ -46,7 +45,7 @@ impl Fs {
 
     /// The bytes written and not yet acknowledged.
     pub fn dirty_bytes(&self) -> usize {
-        let pending = self.volume().writer().all_files().into_iter().filter_map(|file| file.pending());
+        let pending = self.writer.files().all().into_iter().filter_map(|file| file.pending());
         pending.map(|pending| pending.bytes as usize).sum()
     }
 }

@@ -10,7 +10,7 @@
 //! * Either all handles on an inode bypass the cache or none does, so a handle opened meanwhile bypasses it too. Pages
 //!   mapped meanwhile are invalidated after each write.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;

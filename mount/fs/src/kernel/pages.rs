@@ -2,10 +2,10 @@
 
 use super::KernelCache;
 use crate::error::FsError;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use kfs_client::{Reply, WaitLimit};
-use proto::bytes_lru::BytesLru;
 use proto::message::Lease;
-use proto::mutex::lock;
 use proto::{Ino, Position};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -106,7 +106,7 @@ impl KernelCache {
     /// waited for a recall. Without a lease, this mount is not notified of other clients' changes.
     ///
     /// One invalidation covers all replies during the delay. The next read gets a lease or schedules another.
-    pub fn expire_pages_unless_leased(self: &Arc<Self>, ino: Ino, reply: &Reply) {
+    pub fn expire_pages_unless_leased<T>(self: &Arc<Self>, ino: Ino, reply: &Reply<T>) {
         if reply.granted.iter().any(|(lease, _)| *lease == Lease::Content(ino)) {
             return;
         }

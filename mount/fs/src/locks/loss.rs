@@ -31,7 +31,7 @@ impl Locks {
     /// Marks locks that were not reclaimed as lost. Data written under them is flushed, and so saved as a conflict.
     pub fn find_lost_locks(self: &Arc<Self>, file: &Arc<File>) {
         if file.locks().session().is_some() {
-            self.lose_locks(file, self.context.client().lock_session(file.ino()));
+            self.lose_locks(file, self.context.client().handles().lock_session(file.ino()));
         }
     }
 
@@ -47,12 +47,12 @@ impl Locks {
 
     /// Handles the failure of a lock request that had completed locally.
     fn on_local_lock_failed(self: &Arc<Self>, ino: Ino, error: &CallError) {
-        let Some(file) = self.writer.file(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
+        let Some(file) = self.writer.files().get(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
         let locks = self.clone();
         // A new task does the work, because this callback may run in the submitter, which holds the owners mutex.
         let is_session_lost = matches!(error, CallError::SessionLost);
         proto::task::spawn_on(self.context.runtime(), async move {
-            let session = is_session_lost.then(|| locks.context.client().lock_session(file.ino())).flatten();
+            let session = is_session_lost.then(|| locks.context.client().handles().lock_session(file.ino())).flatten();
             locks.lose_locks(&file, session);
         });
     }
@@ -64,7 +64,7 @@ impl Locks {
             return;
         }
         // If the session is still alive, the server holds the locks that it did not refuse. They must be released.
-        let current_session = self.context.client().lock_session(file.ino());
+        let current_session = self.context.client().handles().lock_session(file.ino());
         let owners_to_release: Vec<LockOwner> =
             lost.iter().filter(|lost| Some(lost.session) == current_session).map(|lost| lost.owner).collect();
         for lost in lost {

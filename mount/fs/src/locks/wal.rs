@@ -83,12 +83,12 @@ impl Locks {
     /// another mount may already be reading it.
     pub(super) fn wal_to_flush(&self, unlocked: &File, range: LockRange) -> Option<Arc<File>> {
         let wal = unlocked.locks().with_owners(|owners| owners.wal).filter(|_| range.overlaps(CONNECTION_BYTE))?;
-        self.writer.file(wal)
+        self.writer.files().get(wal)
     }
 
     fn find_wal(&self, index: Ino) -> Option<Ino> {
         let database = self.database_of(index, b"-shm")?;
-        let open = self.writer.all_files().into_iter().map(|file| file.ino());
+        let open = self.writer.files().all().into_iter().map(|file| file.ino());
         // A deleted log of the same name may still be open, and usually has a lower number.
         open.filter(|ino| self.database_of(*ino, b"-wal").as_ref() == Some(&database)).max()
     }

@@ -16,13 +16,13 @@ use crate::context::{Extent, Part};
 use crate::error::FsError;
 use crate::meta::{CachedEntry, Coverage, Meta, content_view};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kfs_client::WaitLimit;
+use kfs_base::mutex::lock;
+use kfs_client::{Reply, WaitLimit};
 use order::{File, Tree};
 use plan::{Link, Planner, Prefetch};
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
 use proto::clock::monotonic_ms;
-use proto::mutex::lock;
 use std::sync::{Arc, Mutex};
 
 pub use plan::Usage;
@@ -77,7 +77,7 @@ impl Lookahead {
     }
 
     fn link(&self) -> Link {
-        let round_trip_ms = self.context.client().trips().least_ms;
+        let round_trip_ms = self.context.client().health().trips().least_ms;
         Link {
             rate: self.chunks.link_rate(),
             round_trip_ms,
@@ -96,7 +96,7 @@ impl Lookahead {
         if !is_head || self.files.usage() == Usage::Whole {
             return None;
         }
-        match self.meta.last_content(ino, 0, CHUNK_BYTES as u64)?.1.into_iter().next()? {
+        match self.changes.last_content(ino, 0, CHUNK_BYTES as u64)?.1.into_iter().next()? {
             Part::Data(extent) if extent.chunk_from == 0 && 2 * end <= extent.len.into() => Some(extent),
             _ => None,
         }
@@ -109,11 +109,12 @@ impl Lookahead {
         let mut begun = Vec::from_iter(unknown.filter_map(|ino| Some((ino, self.files.requested.begin(ino)?))));
         while !begun.is_empty() {
             let batch = Vec::from_iter(begun.drain(..begun.len().min(maps_per_record)));
-            let submitted = self.context.client().look_ahead(batch.iter().map(|(ino, _)| content_view(*ino)).collect());
+            let submitted =
+                self.context.client().requests().submit_all(batch.iter().map(|(ino, _)| content_view(*ino)));
             for ((_, request_guard), submitted) in batch.into_iter().zip(submitted) {
                 // Handle each reply separately, so a file that waits for a recall does not delay opens of the others.
                 self.context.on_background_reply(self, submitted, move |lookahead, reply| {
-                    if let Some(reply) = reply {
+                    if let Some(Ok(reply)) = reply.map(Reply::typed) {
                         lookahead.meta.cache_extents(0, reply);
                     }
                     drop(request_guard);
@@ -154,14 +155,14 @@ impl Lookahead {
 
 impl Tree for Meta {
     fn file(&self, ino: Ino) -> Option<File> {
-        let attr = self.last_attr(ino).filter(|attr| attr.nlink > 0)?;
+        let attr = self.cache().last_attr(ino).filter(|attr| attr.nlink > 0)?;
         // A file that no program has reached yet is only predicted, which needs no directory.
         Some(File { ino, dir: self.dir_of(&attr).unwrap_or(ino), size: attr.size })
     }
 
     fn entries(&self, dir: Ino, limit: usize) -> Option<Vec<CachedEntry>> {
         // Without a lease, another mount may be writing here, and prefetches would interrupt it.
-        (self.cached_coverage(dir) == Coverage::All).then(|| self.last_listing(dir, 0, limit))?
+        (self.cached_coverage(dir) == Coverage::All).then(|| self.cache().last_listing(dir, 0, limit))?
     }
 
     fn take_expected(&self, after: File, count: usize) -> Option<Vec<Ino>> {

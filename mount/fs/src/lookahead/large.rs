@@ -2,8 +2,7 @@
 
 use super::Lookahead;
 use crate::meta::LookupOutcome;
-use bytes::Bytes;
-use proto::message::{Op, View};
+use proto::message::View;
 use proto::{Ino, Name};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -23,7 +22,7 @@ impl Lookahead {
                 return;
             }
         }
-        let submitted = self.context.client().submit(Op::View(view.clone()), Bytes::new());
+        let submitted = self.context.client().requests().submit(view.clone());
         let sent = Instant::now();
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             if let Some(reply) = reply {

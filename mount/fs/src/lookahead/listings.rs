@@ -11,11 +11,10 @@ mod walk;
 use super::{HIGH_LATENCY_MS, Lookahead};
 use crate::error::FsError;
 use crate::meta::{Coverage, page_view};
-use bytes::Bytes;
-use kfs_client::{Submitted, WaitLimit};
+use kfs_base::mutex::lock;
+use kfs_client::{Reply, Submitted, WaitLimit};
 use lru::LruCache;
-use proto::message::{Lease, Op, View};
-use proto::mutex::lock;
+use proto::message::{Lease, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -151,7 +150,7 @@ impl Lookahead {
             Coverage::Nothing => 0,
         };
         // A mount that fills the directory pauses only briefly for readers, so retry as soon as there is a lease.
-        let may_be_paused = self.meta.has_bursts() && self.meta.dir_lease(dir).is_some();
+        let may_be_paused = self.context.config().bursts && self.meta.dir_lease(dir).is_some();
         let (limit, request_guard) = {
             let mut budgets = lock(&self.listings.budgets);
             let now = Instant::now();
@@ -161,7 +160,7 @@ impl Lookahead {
                 return None;
             }
             let request_guard = self.listings.in_flight.begin(dir)?;
-            lock(&self.listings.walk).record_lookup(dir, self.meta.parent(dir));
+            lock(&self.listings.walk).record_lookup(dir, self.meta.cache().parent(dir));
             if has_expired {
                 budget.restart(now);
             }
@@ -177,9 +176,9 @@ impl Lookahead {
             false => page_view(dir, after, limit),
         };
         let (client, views) = (self.context.client(), [View::Lookup { dir, name: name.clone() }, listing]);
-        let mut sent = match client.trips().least_ms >= HIGH_LATENCY_MS {
-            true => client.look_ahead(views.into()),
-            false => views.map(|view| client.submit(Op::View(view), Bytes::new())).into(),
+        let mut sent = match client.health().trips().least_ms >= HIGH_LATENCY_MS {
+            true => client.requests().submit_all(views),
+            false => views.map(|view| client.requests().submit(view)).into(),
         };
         let requested = sent.pop()?;
         self.context.on_background_reply(self, requested, move |lookahead, reply| {
@@ -188,8 +187,8 @@ impl Lookahead {
             if let Some(reply) = reply {
                 if is_chain {
                     lookahead.meta.cache_listings(&reply);
-                } else {
-                    let _ = lookahead.meta.cache_page(after, reply);
+                } else if let Ok(reply) = reply.typed() {
+                    lookahead.meta.cache_page(after, reply);
                 }
                 lookahead.continue_walk(dir);
             }
@@ -206,10 +205,10 @@ impl Lookahead {
     /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`, so that the path
     /// probably continues downwards. With low latency, that guess is not worth the leases.
     fn should_prefetch_chain(&self, dir: Ino) -> bool {
-        let has_one_subdir = |dir| self.meta.last_attr(dir).is_some_and(|attr| attr.nlink == 3);
+        let has_one_subdir = |dir| self.meta.cache().last_attr(dir).is_some_and(|attr| attr.nlink == 3);
         has_one_subdir(dir)
-            && self.meta.parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))
-            && self.context.client().trips().least_ms >= HIGH_LATENCY_MS
+            && self.meta.cache().parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))
+            && self.context.client().health().trips().least_ms >= HIGH_LATENCY_MS
     }
 
     /// Registers a program's own listing request. Returns `None` if a listing of the directory is in flight.
@@ -229,7 +228,7 @@ impl Lookahead {
             if !walk.is_unread(dir) {
                 return;
             }
-            walk.record_lookup(dir, self.meta.parent(dir));
+            walk.record_lookup(dir, self.meta.cache().parent(dir));
         }
         self.continue_walk(dir);
     }
@@ -238,7 +237,7 @@ impl Lookahead {
     pub fn record_listing(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
             let mut walk = lock(&self.listings.walk);
-            let parent = self.meta.parent(dir);
+            let parent = self.meta.cache().parent(dir);
             // A listing that was cached without a prefetch is no reason to prefetch more.
             if was_known && !walk.is_unread(dir) {
                 walk.move_to(dir, parent);
@@ -291,7 +290,7 @@ impl Lookahead {
     fn list_together(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let dirs = requested.iter().map(|(dir, _)| *dir).collect();
         let limit = (lock(&self.listings.walk).batch * ENTRIES_PER_DIR) as u32;
-        let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
+        let submitted = self.context.client().requests().submit(View::Walk { dirs, limit });
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
             let (busy, done): (Vec<_>, Vec<_>) = requested.into_iter().partition(|(dir, _)| busy.contains(dir));
@@ -317,11 +316,13 @@ impl Lookahead {
 
     /// Sends one listing request per directory, in as few Kafka records as possible.
     fn list_each(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
-        let views = requested.iter().map(|(dir, _)| page_view(*dir, 0, LATER_PAGE_ENTRIES)).collect();
-        let submitted = self.context.client().look_ahead(views);
+        let views = requested.iter().map(|(dir, _)| page_view(*dir, 0, LATER_PAGE_ENTRIES));
+        let submitted = self.context.client().requests().submit_all(views);
         for ((dir, request_guard), submitted) in requested.into_iter().zip(submitted) {
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
-                let _ = reply.map(|reply| lookahead.meta.cache_page(0, reply));
+                if let Some(Ok(reply)) = reply.map(Reply::typed) {
+                    lookahead.meta.cache_page(0, reply);
+                }
                 drop(request_guard);
                 lock(&lookahead.listings.walk).finish_requests(1);
                 lookahead.continue_walk(dir);

@@ -8,10 +8,10 @@ use super::Lookahead;
 use super::files::{LARGE_FILE_BYTES, Usage};
 use crate::chunks::{MAX_HEAD_BYTES, READ_AHEAD_BYTES};
 use crate::context::Part;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
-use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -213,7 +213,7 @@ impl Lookahead {
     pub fn record_close(&self, ino: Ino, pattern: &ReadPattern) {
         let prefix = lock(&pattern.0).prefix;
         if prefix > 0
-            && let Some(attr) = self.meta.last_attr(ino).filter(|attr| attr.size > LARGE_FILE_BYTES)
+            && let Some(attr) = self.meta.cache().last_attr(ino).filter(|attr| attr.size > LARGE_FILE_BYTES)
         {
             self.files.closed(attr.size, prefix);
         }
@@ -222,7 +222,9 @@ impl Lookahead {
     /// The most bytes to fetch ahead of a program, within its file and beyond.
     pub(super) fn read_ahead_limit(&self) -> u64 {
         let affordable = self.chunks.link_rate().bytes_in_ms(AHEAD_MS).clamp(MIN_LIMIT_BYTES, READ_AHEAD_BYTES);
-        affordable.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes())
+        affordable
+            .min(self.chunks.capacity_bytes() as u64 / 4)
+            .min(self.context.client().content().max_read_ahead_bytes())
     }
 
     /// Read-ahead starts only beyond this offset, because the program may want no more of the file.

@@ -20,11 +20,11 @@ use super::lease_spans::{LeaseSpan, LeaseSpans};
 use super::pending::{Pending, Target, Touched};
 use crate::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use bytes::Bytes;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
 use kfs_client::{Grant, Leases, RenewedGrant, Reply};
 use last_names::LastNames;
-use proto::bytes_lru::BytesLru;
-use proto::message::{Attr, Cursor, FileKind, Lease, Outcome};
-use proto::mutex::lock;
+use proto::message::{Attr, Cursor, FileKind, Lease, Outcome, covering_lease};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,15 +49,6 @@ const ACL_ENTRY_BYTES: usize = 8;
 pub const NAME_BYTES: usize = 96;
 /// The least memory per directory: the first B-tree node of its names has 11 slots.
 const SMALL_DIR_BYTES: usize = 704;
-
-/// The lease that covers an inode's attributes.
-pub fn covering_lease(attr: &Attr) -> Lease {
-    match (attr.kind, attr.parent) {
-        (FileKind::Dir, _) => Lease::Dir(attr.ino),
-        (_, Some(dir)) => Lease::Dir(dir),
-        (_, None) => Lease::Inode(attr.ino),
-    }
-}
 
 /// Whether an inode's parent and number of names are unchanged. A directory has one name; its other links count
 /// subdirectories.
@@ -104,6 +95,7 @@ pub struct Content {
 pub type Xattrs = std::sync::Arc<Vec<(Vec<u8>, Bytes)>>;
 
 pub struct Cache {
+    offline_reads: bool,
     inner: Mutex<Inner>,
 }
 
@@ -166,8 +158,9 @@ struct CachedMap {
 }
 
 impl Cache {
-    pub fn new(bounds: DirBounds) -> Cache {
+    pub fn new(bounds: DirBounds, offline_reads: bool) -> Cache {
         Cache {
+            offline_reads,
             inner: Mutex::new(Inner {
                 bounds,
                 lease_spans: LeaseSpans::default(),
@@ -177,7 +170,7 @@ impl Cache {
                 changing_any: 0,
                 attrs: BytesLru::new(ATTRS_BYTES),
                 dirs: BytesLru::new(NAMES_BYTES),
-                last_names: None,
+                last_names: offline_reads.then(|| LastNames::new(NAMES_BYTES)),
                 maps: BytesLru::new(MAPS_BYTES),
                 xattrs: BytesLru::new(VALUES_BYTES / 2),
                 targets: BytesLru::new(VALUES_BYTES / 2),
@@ -191,7 +184,7 @@ impl Cache {
     }
 
     /// The attributes, if a valid lease covers them.
-    pub fn attr(&self, leases: &Leases, ino: Ino) -> Option<Attr> {
+    pub(super) fn attr(&self, leases: &Leases, ino: Ino) -> Option<Attr> {
         if planted(Bug::AttributesForEver) {
             return self.last_attr(ino);
         }
@@ -203,11 +196,16 @@ impl Cache {
         self.inner().attrs.get(&ino).map(|k| k.attr.clone())
     }
 
+    /// An inode's directory as it was last seen.
+    pub fn parent(&self, ino: Ino) -> Option<Ino> {
+        self.last_attr(ino)?.parent
+    }
+
     /// Refreshes the attributes from a lookup, and returns whether a valid lease covers the result.
     ///
     /// If the inode's names have changed since, only a file's size, version and times are refreshed. The other fields
     /// would contradict the name that was looked up, and a directory's times must match its link count.
-    pub fn newest(&self, leases: &Leases, found: &Attr) -> (Attr, bool) {
+    pub(super) fn newest(&self, leases: &Leases, found: &Attr) -> (Attr, bool) {
         let mut inner = self.inner();
         let known = match inner.attr(leases, found.ino) {
             Some(known) if has_same_names(&known, found) => return (known, true),
@@ -235,7 +233,7 @@ impl Cache {
     ///
     /// Ignores changes in flight in other directories, even to unknown inodes. Otherwise each such change would make
     /// the next change's inode unknown, and the cache would be bypassed for as long as they overlap.
-    pub fn leased_inode(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Ino> {
+    pub(super) fn leased_inode(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Ino> {
         let (cursor, lease) = (Cursor::of(name), Lease::Dir(dir));
         let mut inner = self.inner();
         let span = inner.lease_spans.span(leases, &lease).filter(|_| !inner.changing.contains_key(&lease))?;
@@ -244,7 +242,7 @@ impl Cache {
     }
 
     /// Stops serving the names, attributes and content in `scope` from the cache.
-    pub fn begin_change(&self, scope: &ChangeScope) {
+    pub(super) fn begin_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
         inner.changing_any += u32::from(scope.any_inode);
         for lease in &scope.affected {
@@ -253,7 +251,7 @@ impl Cache {
     }
 
     /// Undoes one call of [`Self::begin_change`].
-    pub fn end_change(&self, scope: &ChangeScope) {
+    pub(super) fn end_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
         inner.changing_any -= u32::from(scope.any_inode);
         for lease in &scope.affected {
@@ -271,12 +269,12 @@ impl Cache {
         self.inner().is_changing(lease)
     }
 
-    pub fn lookup(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Found> {
+    pub(super) fn lookup(&self, leases: &Leases, dir: Ino, name: &Name) -> Option<Found> {
         self.inner().lookup(leases, dir, name)
     }
 
     /// Up to `limit` entries after the hash `after`, if the whole directory is cached. Fewer only at its end.
-    pub fn listing(&self, leases: &Leases, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+    pub(super) fn listing(&self, leases: &Leases, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
         let mut inner = self.inner();
         let mut entries = inner.dir(leases, dir)?.entries(after, limit)?;
         for entry in &mut entries {
@@ -285,7 +283,7 @@ impl Cache {
         Some(entries)
     }
 
-    pub fn coverage(&self, leases: &Leases, dir: Ino) -> Coverage {
+    pub(super) fn coverage(&self, leases: &Leases, dir: Ino) -> Coverage {
         let mut inner = self.inner();
         match inner.dir(leases, dir).map(|known| &known.listed) {
             None | Some(ListedRange::Nothing) => Coverage::Nothing,
@@ -310,7 +308,7 @@ impl Cache {
     }
 
     /// Up to `limit` cached subdirectories in listing order, each mapped by `take`.
-    pub fn subdirs<T>(&self, leases: &Leases, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+    pub(super) fn subdirs<T>(&self, leases: &Leases, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
         let mut inner = self.inner();
         let Some(known) = inner.dir(leases, dir) else { return Vec::new() };
         let dirs = known.names.iter().filter_map(|((_, name), target)| match target {
@@ -321,7 +319,7 @@ impl Cache {
     }
 
     /// The cached extents of `from..to`, clamped to the file's size.
-    pub fn content(&self, leases: &Leases, ino: Ino, from: u64, to: u64) -> Option<Content> {
+    pub(super) fn content(&self, leases: &Leases, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner().content(leases, ino, from, to)
     }
 
@@ -333,17 +331,17 @@ impl Cache {
     }
 
     /// Identifies the current uninterrupted period of the lease on a file's content.
-    pub fn content_span(&self, leases: &Leases, ino: Ino) -> Option<LeaseSpan> {
+    pub(super) fn content_span(&self, leases: &Leases, ino: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Lease::Content(ino))
     }
 
     /// Identifies the current uninterrupted period of the lease on a directory.
-    pub fn dir_lease(&self, leases: &Leases, dir: Ino) -> Option<LeaseSpan> {
+    pub(super) fn dir_lease(&self, leases: &Leases, dir: Ino) -> Option<LeaseSpan> {
         self.inner().lease_spans.span(leases, &Lease::Dir(dir))
     }
 
     /// An inode's extended attributes, if a valid lease covers them. `attr` must be current.
-    pub fn xattrs(&self, leases: &Leases, attr: &Attr) -> Option<Xattrs> {
+    pub(super) fn xattrs(&self, leases: &Leases, attr: &Attr) -> Option<Xattrs> {
         self.inner().xattrs(leases, attr)
     }
 
@@ -369,11 +367,11 @@ impl Cache {
     }
 
     /// Records a reply's leases, and lets `apply` cache its data under them.
-    pub fn update(&self, leases: &Leases, reply: &Reply, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
+    pub(super) fn update<T>(&self, leases: &Leases, reply: &Reply<T>, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
         self.update_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, apply);
     }
 
-    pub fn update_from(
+    pub(super) fn update_from(
         &self,
         leases: &Leases,
         at: Position,
@@ -394,7 +392,7 @@ impl Cache {
     }
 
     /// Handles the acknowledgement of a locally completed change. `apply` caches the rest of the reply.
-    pub fn complete_change(
+    pub(super) fn complete_change(
         &self,
         leases: &Leases,
         order: u64,
@@ -431,7 +429,7 @@ impl Cache {
     }
 
     /// Removes a pending change that failed or has no usable reply, and invalidates everything that it touched.
-    pub fn discard_change(&self, order: u64, touched: &Touched) {
+    pub(super) fn discard_change(&self, order: u64, touched: &Touched) {
         let mut inner = self.inner();
         inner.pending.complete_change(touched, order, None);
         inner.evict_unlinked(&touched.inodes);
@@ -450,7 +448,7 @@ impl Cache {
     }
 
     /// Runs `act` under the cache's lock, so that validating and applying a local change is atomic.
-    pub fn locally<T>(&self, leases: &Leases, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
+    pub(super) fn locally<T>(&self, leases: &Leases, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
         act(&mut LocalChange { leases, inner: &mut self.inner(), delegations: Vec::new() })
     }
 }

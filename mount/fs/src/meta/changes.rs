@@ -1,4 +1,4 @@
-//! Completes changes locally when everything that they touch is delegated and sufficiently cached.
+//! Makes changes: locally when everything that they touch is delegated and sufficiently cached, or else on the server.
 //!
 //! * Validating, submitting and updating the cache are one step under the cache's lock, so each call sees the results
 //!   of earlier calls.
@@ -9,14 +9,20 @@
 //!   saved in the journal's `conflicts/`.
 //! * At most [`MAX_IN_FLIGHT`] changes are unacknowledged. Further changes wait in `wait_for_slot`.
 
+mod plans;
+mod remote;
+
+pub use plans::{InodeReservation, LastWrite};
+
 use super::Meta;
 use super::cache::LocalChange;
 use super::pending::{Effect, Target, Touched};
-use crate::context::{ExtentMap, FailureCursor, Failures};
+use crate::context::{Context, ExtentMap, FailureCursor, Failures, Part};
 use crate::error::FsError;
-use kfs_client::{CallError, Reply, RequestOptions, Reservation, Submitted, UsedDelegations, WaitLimit};
+use crate::kernel::KernelCache;
+use kfs_base::mutex::lock;
+use kfs_client::{CallError, Reply, Request, RequestOptions, Reservation, Submitted, UsedDelegations, WaitLimit};
 use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time, inline};
 use std::collections::{BTreeMap, VecDeque};
@@ -32,8 +38,11 @@ const MAX_IN_FLIGHT: usize = 2048;
 /// The most directories whose refused changes are remembered.
 const MAX_FAILED_DIRS: usize = 1024;
 
-/// The locally completed changes in flight.
-pub struct LocalChanges {
+/// Makes the changes of one volume, and owns those that are locally completed and in flight.
+pub struct Changes {
+    context: Arc<Context>,
+    kernel: Arc<KernelCache>,
+    meta: Arc<Meta>,
     slots: Arc<Semaphore>,
     sent: Mutex<ReplyQueue>,
     progress: watch::Sender<Progress>,
@@ -79,12 +88,12 @@ impl Progress {
 }
 
 /// A change to a file's content other than a write.
-pub struct ExtentChange {
-    pub(super) ino: Ino,
-    pub(super) how: ExtentChangeKind,
+struct ExtentChange {
+    ino: Ino,
+    how: ExtentChangeKind,
 }
 
-pub enum ExtentChangeKind {
+enum ExtentChangeKind {
     /// Another file's content was copied to this range.
     Copied(Range<u64>),
     /// The file was truncated or extended to this size.
@@ -114,19 +123,19 @@ struct SentChange {
 }
 
 /// A validated change that can complete locally: its request, its effects on the cache, and the caller's result.
-pub struct Plan<T> {
-    pub(super) op: Op,
+struct Plan<T> {
+    op: Op,
     /// Set for a lock request, which is valid in this session only.
-    pub(super) only_in: Option<SessionId>,
-    pub(super) on_refused: Option<OnRefused>,
-    pub(super) inodes: Vec<(Ino, Effect)>,
-    pub(super) names: Vec<(Ino, Name, Target)>,
+    only_in: Option<SessionId>,
+    on_refused: Option<OnRefused>,
+    inodes: Vec<(Ino, Effect)>,
+    names: Vec<(Ino, Name, Target)>,
     /// The inode that the change creates.
-    pub(super) made: Option<Attr>,
-    pub(super) extent_change: Option<ExtentChange>,
+    made: Option<Attr>,
+    extent_change: Option<ExtentChange>,
     /// The quota reservation for the inode or bytes that the change adds.
-    pub(super) reservation: Option<Reservation>,
-    pub(super) value: T,
+    reservation: Option<Reservation>,
+    value: T,
 }
 
 impl<T> Plan<T> {
@@ -156,9 +165,12 @@ impl<T> Plan<T> {
     }
 }
 
-impl LocalChanges {
-    pub fn new() -> LocalChanges {
-        LocalChanges {
+impl Changes {
+    pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, meta: Arc<Meta>) -> Changes {
+        Changes {
+            context,
+            kernel,
+            meta,
             slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             sent: Mutex::default(),
             progress: watch::Sender::new(Progress::default()),
@@ -167,12 +179,12 @@ impl LocalChanges {
     }
 
     /// The cursor for a new directory handle, whose next fsync reports any unreported refusal.
-    pub(super) fn failure_cursor(&self, dir: Ino) -> FailureCursor {
+    pub fn refusals_seen(&self, dir: Ino) -> FailureCursor {
         FailureCursor::new(lock(&self.failures).get(&dir).unwrap_or(&Failures::default()))
     }
 
     /// Fails if a change in the directory was refused since the handle's last report.
-    pub(super) fn report(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
+    pub fn report_refusals(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
         lock(&self.failures).get_mut(&dir).map_or(Ok(()), |failures| failure_cursor.report(failures))
     }
 
@@ -200,13 +212,13 @@ impl LocalChanges {
 }
 
 /// Processes replies until the queue is empty. It holds only a weak reference, so it ends with the filesystem.
-async fn process_replies(meta: Weak<Meta>) {
+async fn process_replies(changes: Weak<Changes>) {
     // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
     let mut is_in_caller = true;
     loop {
         let SentChange { submitted, is_lock, on_refused, touched, extent_change, slot } = {
-            let Some(meta) = meta.upgrade() else { return };
-            let mut queue = meta.local_changes.sent();
+            let Some(changes) = changes.upgrade() else { return };
+            let mut queue = changes.sent();
             let Some(sent) = queue.sent.pop_front() else {
                 queue.is_reply_task_running = false;
                 return;
@@ -215,7 +227,7 @@ async fn process_replies(meta: Weak<Meta>) {
         };
         let order = submitted.order();
         let reply = if std::mem::take(&mut is_in_caller) { in_later_poll(submitted).await } else { submitted.await };
-        let Some(meta) = meta.upgrade() else { return };
+        let Some(changes) = changes.upgrade() else { return };
         let report = |error: &CallError| {
             if let Some(on_refused) = on_refused {
                 on_refused(error);
@@ -223,19 +235,19 @@ async fn process_replies(meta: Weak<Meta>) {
         };
         match reply {
             // The change was applied in an earlier session, so the reply has no attributes to cache.
-            Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.discard_change(order, &touched),
-            Ok(reply) => meta.complete_change(order, &reply, &touched, extent_change.as_ref()),
+            Ok(Reply { outcome: Outcome::Done, .. }) => changes.meta.cache.discard_change(order, &touched),
+            Ok(reply) => changes.complete_change(order, &reply, &touched, extent_change.as_ref()),
             Err(error) if is_lock => report(&error),
             Err(error) => {
-                meta.local_changes.refused(&touched, &error);
-                meta.context.record_loss(touched.inodes.last().copied().unwrap_or(Ino(0)), error.clone().into());
+                changes.refused(&touched, &error);
+                changes.context.record_loss(touched.inodes.last().copied().unwrap_or(Ino(0)), error.clone().into());
                 report(&error);
-                meta.cache.discard_change(order, &touched);
-                meta.refetch_refused(&touched);
+                changes.meta.cache.discard_change(order, &touched);
+                changes.meta.refetch_refused(&touched);
             }
         }
         drop(slot);
-        meta.local_changes.progress.send_modify(|progress| progress.end(order, extent_change.as_ref()));
+        changes.progress.send_modify(|progress| progress.end(order, extent_change.as_ref()));
     }
 }
 
@@ -258,12 +270,12 @@ async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
     }
 }
 
-impl Meta {
+impl Changes {
     /// Waits for the replies to all changes completed locally so far.
     pub async fn wait_all_acknowledged(&self, timeout: &WaitLimit) -> Result<(), FsError> {
-        let last = self.local_changes.progress.borrow().orders.back().copied();
+        let last = self.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
-        self.context.client().somebody_waits();
+        self.context.client().requests().somebody_waits();
         self.wait_acknowledged(last, timeout).await
     }
 
@@ -274,25 +286,25 @@ impl Meta {
     }
 
     pub async fn wait_for_slots(&self, count: u32, timeout: &WaitLimit) -> Result<(), FsError> {
-        let slots = &self.local_changes.slots;
+        let slots = &self.slots;
         if slots.available_permits() < count as usize {
-            self.context.client().somebody_waits();
+            self.context.client().requests().somebody_waits();
             // The slot is not kept. If another caller takes it first, this change waits for the server.
-            drop(self.context.client().wait(slots.acquire_many(count), timeout).await?);
+            drop(self.context.client().requests().wait(slots.acquire_many(count), timeout).await?);
         }
         Ok(())
     }
 
     /// Waits for the replies to all locally completed changes up to the sequence number `upto`.
-    pub(super) async fn wait_acknowledged(&self, upto: u64, timeout: &WaitLimit) -> Result<(), FsError> {
+    async fn wait_acknowledged(&self, upto: u64, timeout: &WaitLimit) -> Result<(), FsError> {
         // Earlier requests may carry much data, so progress extends the timeout.
-        let moved = || self.local_changes.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
+        let moved = || self.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
         Ok(timeout.wait_for_content(self.when_acknowledged(upto), moved).await?)
     }
 
     /// Like [`Self::wait_acknowledged`], but without a timeout and without keeping the filesystem alive.
     pub fn when_acknowledged(&self, upto: u64) -> impl Future<Output = ()> + use<> {
-        let mut progress = self.local_changes.progress.subscribe();
+        let mut progress = self.progress.subscribe();
         async move {
             // An error means that the filesystem has been dropped.
             let _ = progress.wait_for(|progress| progress.is_acknowledged(upto)).await;
@@ -304,36 +316,46 @@ impl Meta {
     pub async fn wait_for_extent_changes(&self, ino: Ino, timeout: &WaitLimit) -> Result<bool, FsError> {
         let last = self.last_extent_change(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
-        self.context.client().somebody_waits();
+        self.context.client().requests().somebody_waits();
         self.wait_acknowledged(order, timeout).await?;
         Ok(true)
     }
 
     /// The sequence number of the file's last unacknowledged copy or truncation.
     pub fn last_extent_change(&self, ino: Ino) -> Option<u64> {
-        self.local_changes.progress.borrow().last_extent_changes.get(&ino).copied()
+        self.progress.borrow().last_extent_changes.get(&ino).copied()
+    }
+
+    /// A file's last known size and extents of `from..to`, for use during an outage.
+    pub fn last_content(&self, ino: Ino, from: u64, to: u64) -> Option<(u64, Vec<Part>)> {
+        self.meta.cache.last_content(ino, from, to, || self.last_extent_change(ino).is_some())
     }
 
     /// The delegations under which writes to the file can complete locally, if this mount holds them.
     pub fn write_delegation(&self, ino: Ino) -> Option<UsedDelegations> {
         let as_of = self.context.leases().as_of();
         let look = |local: &mut LocalChange<'_>| local.file(ino).map(|_| std::mem::take(&mut local.delegations));
-        let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.leases(), look))??;
+        let under = self
+            .context
+            .client()
+            .requests()
+            .may_answer()
+            .then(|| self.meta.cache.locally(self.context.leases(), look))??;
         Some(UsedDelegations { as_of, under })
     }
 
     /// Completes a change locally if `plan` allows it. `None` means that the caller must send it and wait for the
     /// server.
-    pub(super) fn locally<T>(
+    fn locally<T>(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut LocalChange<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
     ) -> Option<Result<T, FsError>> {
-        if !self.context.client().may_answer() {
+        if !self.context.client().requests().may_answer() {
             return None;
         }
-        let slot = self.local_changes.slots.clone().try_acquire_owned().ok()?;
+        let slot = self.slots.clone().try_acquire_owned().ok()?;
         let as_of = self.context.leases().as_of();
-        let done = self.cache.locally(self.context.leases(), |local| {
+        let done = self.meta.cache.locally(self.context.leases(), |local| {
             let time = self.context.client().now();
             let Plan { op, only_in, on_refused, inodes, names, made, extent_change, reservation, value } =
                 match plan(local, time)? {
@@ -342,7 +364,12 @@ impl Meta {
                 };
             let own = UsedDelegations { as_of, under: std::mem::take(&mut local.delegations) };
             let terms = RequestOptions { time, only_in, local: Some(own), known: None };
-            let submitted = self.context.client().submit_answered(terms, op, reservation)?;
+            let (request, is_reserved) = (Request::new(op).with_options(terms), reservation.is_some());
+            let submit = || self.context.client().requests().submit_local(request, is_reserved);
+            let submitted = match reservation {
+                Some(reservation) => reservation.spend_if(submit)?,
+                None => submit()?,
+            };
             let order = submitted.order();
             let mut touched = Touched {
                 inodes: inodes.iter().map(|(ino, _)| *ino).collect(),
@@ -358,14 +385,7 @@ impl Meta {
             for (ino, effect) in inodes {
                 local.changed(order, ino, effect);
             }
-            self.local_changes.add(SentChange {
-                submitted,
-                is_lock: only_in.is_some(),
-                on_refused,
-                touched,
-                extent_change,
-                slot,
-            });
+            self.add(SentChange { submitted, is_lock: only_in.is_some(), on_refused, touched, extent_change, slot });
             Some(Ok(value))
         });
         self.start_reply_task();
@@ -383,13 +403,16 @@ impl Meta {
         timeout: &WaitLimit,
     ) -> Result<(Attr, u64), FsError> {
         let client = self.context.client();
-        let mut attr = self.last_or_fetch_attr(ino, timeout).await?;
-        let slot = client.wait(self.local_changes.slots.clone().acquire_owned(), timeout).await?;
+        let mut attr = self.meta.last_or_fetch_attr(ino, timeout).await?;
+        let slot = client.requests().wait(self.slots.clone().acquire_owned(), timeout).await?;
         let slot = slot.map_err(|_| CallError::Closed)?;
-        let order = self.cache.locally(self.context.leases(), |local| {
+        let order = self.meta.cache.locally(self.context.leases(), |local| {
             let time = client.now();
             let terms = RequestOptions { time, only_in: locked_in, local: None, known: None };
-            let submitted = client.submit_accepted(terms, Op::Upload(Upload::Setattr { ino, change: change.clone() }));
+            let request = Request::new(Op::Upload(Upload::Setattr { ino, change: change.clone() }))
+                .with_options(terms)
+                .accepted();
+            let submitted = client.requests().submit(request);
             let order = submitted.order();
             for effect in [Effect::Resized { size: 0, allocated: 0, time }, Effect::Set { change, time }] {
                 effect.apply(&mut attr);
@@ -397,7 +420,7 @@ impl Meta {
             }
             let touched = Touched { inodes: vec![ino], names: Vec::new() };
             let extent_change = Some(ExtentChange { ino, how: ExtentChangeKind::Truncated(0) });
-            self.local_changes.add(SentChange {
+            self.add(SentChange {
                 submitted,
                 is_lock: false,
                 on_refused: Some(on_refused),
@@ -413,7 +436,7 @@ impl Meta {
 
     fn start_reply_task(self: &Arc<Self>) {
         let begins = {
-            let mut queue = self.local_changes.sent();
+            let mut queue = self.sent();
             !queue.sent.is_empty() && !std::mem::replace(&mut queue.is_reply_task_running, true)
         };
         if begins {
@@ -424,7 +447,7 @@ impl Meta {
     /// Updates the caches after the server has applied a locally completed change.
     fn complete_change(&self, order: u64, reply: &Reply, touched: &Touched, extent_change: Option<&ExtentChange>) {
         let mut before = None;
-        self.cache.complete_change(self.context.leases(), order, reply, touched, |update| match &reply.outcome {
+        self.meta.cache.complete_change(self.context.leases(), order, reply, touched, |update| match &reply.outcome {
             Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if extent_change.is_some() => {
                 before = extent_change.and_then(|change| update.content_changed(attr, |map| change.apply(map)));
             }

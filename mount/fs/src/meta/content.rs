@@ -4,10 +4,10 @@ use super::Meta;
 use super::lease_spans::LeaseSpan;
 use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
-use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kfs_client::{CallError, ExtensionError, Reply, Submitted, WaitLimit};
-use proto::message::{Attr, Extension, HistoryRequest, HistoryResponse, Op, Outcome, Response, View, When};
+use kfs_client::reply::Extents;
+use kfs_client::{CallError, Reply, Request, Submitted, WaitLimit};
+use proto::message::{Attr, Extension, HistoryRequest, View, When};
 use proto::{Ino, Position};
 use std::ops::Range;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Meta {
                 // Boxed to keep the future of every other read small.
                 match Box::pin(self.map_at_mark(ino, from..to, timeout)).await {
                     Ok(mapped) => return Ok(mapped),
-                    Err(ExtensionError::Call(error)) if error.refusal().is_none() => return Err(error.into()),
+                    Err(error) if error.refusal().is_none() => return Err(error.into()),
                     Err(error) => tracing::debug!(ino = ino.0, "cannot read a changing file at a mark: {error}"),
                 }
             }
@@ -79,17 +79,16 @@ impl Meta {
     /// Maps a range at a new mark, where no writer can change it.
     ///
     /// A mark recalls no delegation, so the caller must have read the live file first.
-    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, timeout: &WaitLimit) -> Result<Mapped, ExtensionError> {
+    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, timeout: &WaitLimit) -> Result<Mapped, CallError> {
         let (client, unexpected) = (self.context.client(), CallError::WrongAnswer { op: "read" });
         let now = Extension::History(HistoryRequest::Resolve(When::Now));
-        let Response::History(HistoryResponse::Mark(mark)) = client.request(now, timeout).await? else {
-            return Err(unexpected.into());
-        };
+        let mark = client.requests().ask(now, timeout).await?;
         let (mut map, mut next) = (ExtentMap::default(), range.start);
         loop {
             let at = Extension::At { mark, cache: false };
-            let reply = client.call_extended(Op::View(extents_view(ino, next)), at, timeout).await?;
-            let Outcome::Extents { attr, extents, end } = &reply.outcome else { return Err(unexpected.into()) };
+            let request = Request::from(extents_view(ino, next)).with_modifier(at);
+            let reply = client.requests().call(request, timeout).await?.typed::<Extents>()?;
+            let Extents { attr, extents, end } = &reply.outcome;
             self.chunks.cache_inline(extents, &reply.payload);
             self.kernel.expire_pages_unless_leased(ino, &reply);
             map.insert_page(next, extents, *end);
@@ -97,7 +96,7 @@ impl Meta {
             match if range.start < to { map.parts(range.start, to) } else { Ok(Vec::new()) } {
                 Ok(parts) => return Ok(Mapped { size: attr.size, parts, is_mixed: false }),
                 Err(gap) if gap > next => next = gap,
-                Err(_) => return Err(unexpected.into()),
+                Err(_) => return Err(unexpected),
             }
         }
     }
@@ -129,9 +128,7 @@ impl Meta {
                 Some(page) => page,
                 None => (next, self.context.view(extents_view(ino, next), timeout).await?),
             };
-            let Outcome::Extents { attr, extents, end } = &reply.outcome else {
-                return Err(FsError::WrongAnswer { op: "read" });
-            };
+            let Extents { attr, extents, end } = &reply.outcome;
             let size = attr.size;
             self.kernel.expire_pages_unless_leased(ino, &reply);
             is_mixed |= version.replace(attr.version).is_some_and(|before| before != attr.version);
@@ -162,19 +159,19 @@ impl Meta {
         ino: Ino,
         mut starts: Vec<u64>,
         timeout: &WaitLimit,
-    ) -> Result<Vec<(u64, Reply)>, CallError> {
+    ) -> Result<Vec<(u64, Reply<Extents>)>, CallError> {
         starts.sort_unstable();
         starts.dedup();
         let fetch = |start| async move {
-            let (view, modifier) = (Op::View(extents_view(ino, start)), Some(Extension::NoRecall));
-            self.context.client().call_batched(view, modifier, Bytes::new(), timeout).await.map(|reply| (start, reply))
+            let request = Request::from(extents_view(ino, start)).with_modifier(Extension::NoRecall);
+            Ok((start, self.context.client().requests().call_batched(request, timeout).await?.typed()?))
         };
         try_join_all(starts.into_iter().map(fetch)).await
     }
 
     /// Caches a page of extents and its inline data.
-    pub fn cache_extents(&self, from: u64, reply: Reply) {
-        let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
+    pub fn cache_extents(&self, from: u64, reply: Reply<Extents>) {
+        let Extents { attr, extents, end } = &reply.outcome;
         // Cache the data first. A reader that found the map without the data would download it.
         self.chunks.cache_inline(extents, &reply.payload);
         self.cache.update(self.context.leases(), &reply, |update| update.extents(attr, from, extents, *end));
@@ -188,16 +185,15 @@ impl Meta {
 
     /// Requests a file's version, first extents and inline data for a waiting caller.
     pub fn request_version(&self, ino: Ino) -> Submitted {
-        let request = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
-        self.context.client().somebody_waits();
+        let request = self.context.client().requests().submit(content_view(ino));
+        self.context.client().requests().somebody_waits();
         request
     }
 
     /// Waits for the reply to [`Self::request_version`] and caches it.
     pub async fn content_version(&self, request: Submitted, timeout: &WaitLimit) -> Result<Position, FsError> {
-        let reply = self.context.client().wait(request, timeout).await??;
-        let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
-        let version = attr.version;
+        let reply = self.context.client().requests().wait(request, timeout).await??.typed::<Extents>()?;
+        let version = reply.outcome.attr.version;
         self.cache_extents(0, reply);
         Ok(version)
     }
@@ -208,13 +204,13 @@ impl Meta {
     }
 
     /// Applies an acknowledged change of content to the cached map. The kernel's pages already reflect it.
-    pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
-        let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
+    pub fn content_changed<T>(self: &Arc<Self>, reply: &Reply<T>, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
+        let (mut before, was_mapped) = (None, self.cache.mapped_version(attr.ino).is_some());
         self.cache.update(self.context.leases(), reply, |update| before = update.content_changed(attr, change));
         self.kernel.advance_pages_version(attr.ino, before, attr.version);
-        if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
+        if was_mapped && attr.size > 0 && self.cache.mapped_version(attr.ino) < Some(attr.version) {
             // Further writes then find the map incomplete, and start no second fetch.
-            self.forget_extents(attr.ino);
+            self.cache.forget_extents(attr.ino);
             self.refetch_extents(attr.ino, 0);
         }
     }

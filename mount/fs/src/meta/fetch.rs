@@ -1,11 +1,11 @@
 //! Fetches attributes, names, symlink targets and extended attributes, and caches the replies.
 
 use super::Meta;
-use super::cache::{Found, LookupResult, Xattrs, covering_lease};
+use super::cache::{Found, LookupResult, Xattrs};
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::{CallError, Reply, Submitted, WaitLimit};
-use proto::message::{Attr, Extension, Lease, Op, Outcome, Refusal, View};
+use kfs_client::{CallError, Reply, Request, Submitted, WaitLimit, reply};
+use proto::message::{Attr, Extension, Lease, Outcome, Refusal, View, covering_lease};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
@@ -18,15 +18,12 @@ impl Meta {
         if let Some(attr) = self.cache.attr(self.context.leases(), ino) {
             return Ok(attr);
         }
-        match self.context.view(View::Getattr { ino }, timeout).await? {
-            Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
-                self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
-                    update.attr_and_refresh(&mut attr)
-                });
-                Ok(attr)
-            }
-            _ => Err(FsError::WrongAnswer { op: "getattr" }),
-        }
+        let Reply { outcome: mut attr, at, order, granted, continued, .. } =
+            self.context.view(View::Getattr { ino }, timeout).await?;
+        self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
+            update.attr_and_refresh(&mut attr)
+        });
+        Ok(attr)
     }
 
     /// The last cached attributes, fetched only if there are none. For immutable fields, and for checks on open files.
@@ -65,10 +62,10 @@ impl Meta {
         let mut left = MAX_LOOKUP_ATTEMPTS;
         loop {
             left -= 1;
-            let send = || client.submit(Op::View(View::Lookup { dir, name: name.clone() }), Bytes::new());
+            let send = || client.requests().submit(View::Lookup { dir, name: name.clone() });
             let lookup = sent.take().unwrap_or_else(send);
-            client.somebody_waits();
-            let reply = client.wait(lookup, timeout).await?.map_err(FsError::from);
+            client.requests().somebody_waits();
+            let reply = client.requests().wait(lookup, timeout).await?;
             match self.cache_lookup(dir, name, reply)? {
                 LookupResult::Outdated(_) if left > 0 => {}
                 LookupResult::Entry(attr) | LookupResult::Outdated(attr) => return Ok(attr),
@@ -77,20 +74,21 @@ impl Meta {
         }
     }
 
-    /// Looks a name up and opens its inode in one request. Needs machine version 4.
+    /// Looks a name up and opens its inode in one request.
     pub async fn open_name(&self, dir: Ino, name: &Name, timeout: &WaitLimit) -> Result<Attr, FsError> {
         let client = self.context.client();
-        let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
-        client.somebody_waits();
-        match self.cache_lookup(dir, name, client.wait(lookup, timeout).await?.map_err(FsError::from))? {
+        let request = Request::from(View::Lookup { dir, name: name.clone() }).with_modifier(Extension::Open);
+        let lookup = client.requests().submit(request);
+        client.requests().somebody_waits();
+        match self.cache_lookup(dir, name, client.requests().wait(lookup, timeout).await?)? {
             LookupResult::Entry(attr) | LookupResult::Outdated(attr) => Ok(attr),
             LookupResult::Gone => Err(FsError::refused(Refusal::NotFound)),
         }
     }
 
-    fn cache_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, FsError>) -> Result<LookupResult, FsError> {
-        match reply {
-            Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
+    fn cache_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, CallError>) -> Result<LookupResult, FsError> {
+        match reply.and_then(Reply::typed) {
+            Ok(Reply { outcome: attr, at, order, granted, continued, .. }) => {
                 let mut looked = LookupResult::Gone;
                 self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
                     looked = update.lookup_result(dir, name, attr);
@@ -102,14 +100,13 @@ impl Meta {
                     Some(Found::Inode(_)) | None => looked,
                 })
             }
-            Ok(_) => Err(FsError::WrongAnswer { op: "lookup" }),
             Err(error) => {
-                if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
+                if let CallError::Refused { refusal: Refusal::NotFound, at, order, granted } = &error {
                     self.cache.update_from(self.context.leases(), *at, *order, granted, &[], |update| {
                         update.name(dir, name, None)
                     });
                 }
-                Err(error)
+                Err(error.into())
             }
         }
     }
@@ -123,24 +120,19 @@ impl Meta {
         self.cache_xattrs(ino, covering_lease(&attr), &reply)
     }
 
-    pub(super) fn cache_xattrs(&self, ino: Ino, lease: Lease, reply: &Reply) -> Result<Xattrs, FsError> {
-        let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
+    pub(super) fn cache_xattrs(&self, ino: Ino, lease: Lease, reply: &Reply<reply::Xattrs>) -> Result<Xattrs, FsError> {
         let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
             Ok((name.to_vec(), Bytes::from(self.context.decrypt_xattr(value)?)))
         };
-        let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
+        let xattrs: Xattrs = Arc::new(reply.outcome.iter().map(open).collect::<Result<_, FsError>>()?);
         self.cache.update(self.context.leases(), reply, |update| update.xattrs(lease, ino, xattrs.clone()));
         Ok(xattrs)
     }
 
     pub async fn fetch_target(&self, ino: Ino, timeout: &WaitLimit) -> Result<Bytes, FsError> {
-        match self.context.view(View::Readlink { ino }, timeout).await?.outcome {
-            Outcome::Link(sealed) => {
-                let target = Bytes::from(self.context.decrypt_target(&sealed)?);
-                self.cache.set_target(ino, target.clone());
-                Ok(target)
-            }
-            _ => Err(FsError::WrongAnswer { op: "readlink" }),
-        }
+        let sealed = self.context.view(View::Readlink { ino }, timeout).await?.outcome;
+        let target = Bytes::from(self.context.decrypt_target(&sealed)?);
+        self.cache.set_target(ino, target.clone());
+        Ok(target)
     }
 }

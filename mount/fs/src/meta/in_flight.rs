@@ -4,10 +4,10 @@
 //! could see the result of a later change, and then a cached directory from before an earlier change.
 
 use super::Meta;
-use super::cache::{Cache, covering_lease};
+use super::cache::Cache;
 use kfs_client::{Leases, Reply};
 use proto::Ino;
-use proto::message::{Delete, Lease, Op, Outcome, Upload};
+use proto::message::{Delete, Lease, Op, Outcome, Upload, covering_lease};
 use std::sync::Arc;
 
 /// Bypasses the cache for one change's scope until dropped.
@@ -54,8 +54,8 @@ impl ChangeGuard {
             self.meta.cache.update_from(self.meta.context.leases(), *at, *order, &[], &[], |update| update.attr(attr));
             if attr.nlink == 0 {
                 // Releases an `O_TMPFILE` file that its caller will never open.
-                self.meta.context.client().set_open(attr.ino);
-                self.meta.context.client().set_closed(attr.ino);
+                self.meta.context.client().handles().set_open(attr.ino);
+                self.meta.context.client().handles().set_closed(attr.ino);
             }
         }
         if let Some(ino) = self.extent_change {
@@ -133,7 +133,7 @@ mod tests {
 
     /// A cache that knows one name of the directory.
     fn cache(leases: &Leases) -> Cache {
-        let cache = Cache::new(Default::default());
+        let cache = Cache::new(Default::default(), false);
         let at = Position { epoch: Epoch(1), partition: 0, offset: 1, index: 0 };
         let now_ms = proto::clock::monotonic_ms();
         leases.extend(now_ms, now_ms, at);

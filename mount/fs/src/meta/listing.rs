@@ -45,7 +45,7 @@ impl Meta {
     /// Fetches and caches up to `limit` entries after `offset`.
     pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &WaitLimit) -> Result<Page, FsError> {
         let reply = self.context.view(page_view(dir, offset, limit), timeout).await?;
-        self.cache_page(offset, reply)
+        Ok(self.cache_page(offset, reply))
     }
 
     /// The current lease on a directory. It lasts through this mount's changes and ends with another mount's.
@@ -67,24 +67,18 @@ impl Meta {
     }
 
     /// Caches the reply to a request for the entries after `offset`.
-    pub fn cache_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
+    pub fn cache_page(&self, offset: u64, reply: Reply<Listing>) -> Page {
         let after = cursor_after(offset);
-        let Outcome::Listing(listing) = &reply.outcome else {
-            return Err(FsError::WrongAnswer { op: "readdir" });
-        };
+        let listing = &reply.outcome;
         let mut lease = None;
         self.cache.update(self.context.leases(), &reply, |update| {
             update.page(after.as_ref(), listing);
             lease = update.dir_lease(listing.dir.ino);
         });
         self.cache_targets(listing);
-        match reply.outcome {
-            // An empty page counts as the last. Otherwise it would be requested for ever.
-            Outcome::Listing(Listing { entries, end, .. }) => {
-                Ok(Page { after: offset, end: end || entries.is_empty(), entries, lease })
-            }
-            _ => unreachable!("matched above"),
-        }
+        let Listing { entries, end, .. } = reply.outcome;
+        // An empty page counts as the last. Otherwise it would be requested for ever.
+        Page { after: offset, end: end || entries.is_empty(), entries, lease }
     }
 
     /// Caches a reply with several listings. Returns the listed directories, and those omitted because they need a

@@ -3,19 +3,18 @@
 //! Without that option, the mount fetches metadata on its next use, which is too late during an outage.
 
 use super::Meta;
-use super::cache::covering_lease;
 use super::content::extents_view;
 use super::pending::Touched;
-use bytes::Bytes;
 use kfs_client::Reply;
+use kfs_client::reply::{Extents, ReplyType};
 use proto::Ino;
-use proto::message::{Op, Outcome, View};
+use proto::message::{Attr, View, covering_lease};
 use std::sync::Arc;
 
 impl Meta {
     pub fn refetch_xattrs(self: &Arc<Self>, ino: Ino) {
         self.refetch(View::Xattrs { ino }, move |meta, reply| {
-            if let Some(attr) = meta.last_attr(ino) {
+            if let Some(attr) = meta.cache.last_attr(ino) {
                 // The next getxattr reports a value that cannot be decrypted.
                 let _ = meta.cache_xattrs(ino, covering_lease(&attr), &reply);
             }
@@ -24,15 +23,14 @@ impl Meta {
 
     /// Fetches an extent map page by page, until it is complete or the cache has dropped an earlier page.
     pub(super) fn refetch_extents(self: &Arc<Self>, ino: Ino, from: u64) {
-        self.refetch(extents_view(ino, from), move |meta, reply| {
-            let Outcome::Extents { attr, .. } = &reply.outcome else { return };
-            let version = Some(attr.version);
+        self.refetch::<Extents>(extents_view(ino, from), move |meta, reply| {
+            let version = Some(reply.outcome.attr.version);
             meta.cache_extents(from, reply);
-            if version.max(meta.mapped_version(ino)) < meta.newest_version(ino) {
+            if version.max(meta.cache.mapped_version(ino)) < meta.cache.newest_version(ino) {
                 // Another task has processed the reply to a later write first, so this page came too late.
-                meta.forget_extents(ino);
+                meta.cache.forget_extents(ino);
                 meta.refetch_extents(ino, 0);
-            } else if let Some(gap) = meta.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
+            } else if let Some(gap) = meta.cache.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
                 meta.refetch_extents(ino, gap.start);
             }
         });
@@ -45,8 +43,8 @@ impl Meta {
             self.refetch(view.clone(), move |meta, reply| meta.cache_prefetched(dir, &view, &reply));
         }
         for &ino in &touched.inodes {
-            self.refetch(View::Getattr { ino }, move |meta, reply| {
-                let Outcome::Entry(attr) = &reply.outcome else { return };
+            self.refetch::<Attr>(View::Getattr { ino }, move |meta, reply| {
+                let attr = &reply.outcome;
                 meta.cache.update(meta.context.leases(), &reply, |update| update.attr(attr));
                 if attr.has_xattrs {
                     meta.refetch_xattrs(ino);
@@ -55,13 +53,13 @@ impl Meta {
         }
     }
 
-    fn refetch(self: &Arc<Self>, view: View, apply: impl FnOnce(Arc<Meta>, Reply) + Send + 'static) {
-        if !self.context.has_offline_reads() {
+    fn refetch<T: ReplyType>(self: &Arc<Self>, view: View, apply: impl FnOnce(Arc<Meta>, Reply<T>) + Send + 'static) {
+        if !self.context.config().offline_reads {
             return;
         }
-        let submitted = self.context.client().submit(Op::View(view), Bytes::new());
+        let submitted = self.context.client().requests().submit(view);
         self.context.on_background_reply(self, submitted, |meta, reply| {
-            if let Some(reply) = reply {
+            if let Some(Ok(reply)) = reply.map(Reply::typed) {
                 apply(meta, reply);
             }
         });

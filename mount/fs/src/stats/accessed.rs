@@ -4,15 +4,13 @@
 //! call waits for that, and a failed update is dropped. Many inodes share one request, and each inode is reported at
 //! most once per [`REPORT_DELAY`].
 
-use super::attrs::Stat;
-use crate::Fs;
+use super::{Stat, Stats};
 use crate::error::FsError;
-use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::message::{Access, Op, Outcome, Upload};
-use proto::mutex::lock;
 use proto::{Ino, Time};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// How long access times are collected before they are sent.
@@ -23,7 +21,7 @@ const MAX_WAITING: usize = 4096;
 const MAX_ATIME_AGE_SECS: i64 = 24 * 60 * 60;
 
 #[derive(Default)]
-pub struct AccessTimes {
+pub(super) struct AccessTimes {
     state: Mutex<State>,
 }
 
@@ -38,49 +36,41 @@ struct State {
 
 impl AccessTimes {
     /// The inode's unacknowledged access time, unless the inode has changed since that read.
-    pub fn of(&self, ino: Ino, ctime: Time) -> Option<Time> {
+    pub(super) fn of(&self, ino: Ino, ctime: Time) -> Option<Time> {
         let state = lock(&self.state);
         let access = state.waiting.get(&ino).or_else(|| state.sent.get(&ino))?;
         (access.ctime == ctime).then_some(access.atime)
     }
-
-    /// Drops the pending access time, because a program sets the atime explicitly.
-    pub fn forget(&self, ino: Ino) {
-        let mut state = lock(&self.state);
-        state.waiting.remove(&ino);
-        state.sent.remove(&ino);
-    }
 }
 
-impl Fs {
+impl Stats {
     /// Records a read without waiting. Returns whether the atime was updated.
-    pub(super) fn record_access(&self, ino: Ino) -> bool {
-        if !self.config().relatime {
+    pub fn record_access(self: &Arc<Self>, ino: Ino) -> bool {
+        if !self.context.config().relatime {
             return false;
         }
-        let volume = self.volume();
         // Without cached attributes, no program has recently seen the atime, so skip the update.
-        let Some(attr) = volume.meta().last_attr(ino) else { return false };
+        let Some(attr) = self.meta.cache().last_attr(ino) else { return false };
         let stat = self.stat(&attr);
-        let now = volume.client().now();
+        let now = self.context.client().now();
         if !is_due(&stat, now) {
             return false;
         }
-        let mut state = lock(&self.inner.accessed.state);
+        let mut state = lock(&self.accessed.state);
         if state.waiting.len() >= MAX_WAITING && !state.waiting.contains_key(&ino) {
             return false;
         }
         // `stat.ctime` includes this mount's unacknowledged writes.
         state.waiting.insert(ino, Access { ino, atime: now, ctime: stat.ctime });
         if !std::mem::replace(&mut state.sending, true) {
-            let inner = std::sync::Arc::downgrade(&self.inner);
-            proto::task::spawn_on(volume.context().runtime(), async move {
+            let stats = Arc::downgrade(self);
+            proto::task::spawn_on(self.context.runtime(), async move {
                 loop {
                     tokio::time::sleep(REPORT_DELAY).await;
                     // The final flush of a dropped filesystem has sent its access times.
-                    let Some(fs) = Fs::upgrade(&inner) else { return };
-                    let _ = fs.send_access_times().await;
-                    let mut state = lock(&fs.inner.accessed.state);
+                    let Some(stats) = stats.upgrade() else { return };
+                    let _ = stats.send_access_times().await;
+                    let mut state = lock(&stats.accessed.state);
                     if state.waiting.is_empty() {
                         state.sending = false;
                         return;
@@ -91,22 +81,11 @@ impl Fs {
         true
     }
 
-    /// Updates atime when a file is opened for reading with its pages kept, because the kernel may serve all its reads.
-    pub fn opened_to_read(&self, handle: u64) {
-        if let Ok(handle) = self.inner.handles.file(handle) {
-            let ino = handle.ino();
-            // The kernel invalidates its cached atime only after reads that reach the mount.
-            if self.record_access(ino) {
-                self.inner.kernel.attributes_changed(ino);
-            }
-        }
-    }
-
     /// Sends all collected access times to the server.
-    pub(super) async fn send_access_times(&self) -> Result<(), FsError> {
+    pub async fn send_access_times(&self) -> Result<(), FsError> {
         loop {
             let batch: Vec<Access> = {
-                let mut state = lock(&self.inner.accessed.state);
+                let mut state = lock(&self.accessed.state);
                 let batch: Vec<Access> = state.waiting.values().take(Upload::MAX_ACCESSED).copied().collect();
                 for access in &batch {
                     state.waiting.remove(&access.ino);
@@ -118,13 +97,13 @@ impl Fs {
                 return Ok(());
             }
             let op = Op::Upload(Upload::Accessed { inodes: batch.clone() });
-            let result = self.client().submit(op, Bytes::new()).await;
+            let result = self.context.client().requests().submit(op).await;
             if let Ok(reply) = &result
                 && let Outcome::Accessed(moved) = &reply.outcome
             {
-                self.volume().meta().set_atimes(reply.at, moved);
+                self.meta.cache().accessed(reply.at, moved);
             }
-            let mut state = lock(&self.inner.accessed.state);
+            let mut state = lock(&self.accessed.state);
             for access in &batch {
                 if state.sent.get(&access.ino) == Some(access) {
                     state.sent.remove(&access.ino);
@@ -133,6 +112,13 @@ impl Fs {
             drop(state);
             result?;
         }
+    }
+
+    /// Drops the pending access time, because a program sets the atime explicitly.
+    pub fn forget_access(&self, ino: Ino) {
+        let mut state = lock(&self.accessed.state);
+        state.waiting.remove(&ino);
+        state.sent.remove(&ino);
     }
 }
 

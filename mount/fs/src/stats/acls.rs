@@ -4,10 +4,9 @@
 //! stores them with mode and owner, and returns them with all attributes, so the kernel's frequent queries need no
 //! request.
 
-use crate::Fs;
+use super::Stats;
 use crate::error::FsError;
 use bytes::Bytes;
-use kfs_client::WaitLimit;
 use proto::message::{Acl, AclKind, Attr};
 
 /// The names of the extended attributes that hold ACLs.
@@ -35,22 +34,15 @@ pub fn acl_kind(name: &[u8]) -> Option<AclKind> {
     }
 }
 
-pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
+pub fn acl_name(which: AclKind) -> &'static [u8] {
     match which {
         AclKind::Access => ACCESS,
         AclKind::Default => DEFAULT,
     }
 }
 
-impl Fs {
-    pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &WaitLimit) -> Result<Bytes, FsError> {
-        let ino = self.ino(ino);
-        // The last attributes suffice: the kernel has just fetched them, and caches the ACL only until it does so
-        // again.
-        self.shown_acl(&self.last_or_fetch_attr(ino, timeout).await?, which)
-    }
-
-    pub(super) fn shown_acl(&self, attr: &Attr, which: AclKind) -> Result<Bytes, FsError> {
+impl Stats {
+    pub fn shown_acl(&self, attr: &Attr, which: AclKind) -> Result<Bytes, FsError> {
         let acl = attr.rights.as_ref().and_then(|rights| rights.acl(which)).ok_or(FsError::NoAttribute)?;
         let mut acl = acl.clone();
         if which == AclKind::Access {
@@ -59,51 +51,9 @@ impl Fs {
         }
         Ok(Bytes::from(encode_acl(&acl)))
     }
-
-    /// Sets an ACL, or removes it if the value has no entry. `keeps_setgid` gets the file's gid as shown, and returns
-    /// whether the caller may keep the setgid bit.
-    pub async fn set_acl(
-        &self,
-        ino: u64,
-        which: AclKind,
-        value: &[u8],
-        keeps_setgid: impl Fn(u32) -> bool,
-        timeout: &WaitLimit,
-    ) -> Result<(), FsError> {
-        let acl = parse_acl(value)?;
-        let clear_setgid = match (which, &acl) {
-            (AclKind::Access, Some(_)) => !keeps_setgid(self.getattr(ino, timeout).await?.gid),
-            _ => false,
-        };
-        self.change_acl(ino, which, acl, clear_setgid, timeout).await
-    }
-
-    pub(super) async fn change_acl(
-        &self,
-        ino: u64,
-        which: AclKind,
-        acl: Option<Acl>,
-        clear_setgid: bool,
-        timeout: &WaitLimit,
-    ) -> Result<(), FsError> {
-        let ino = self.ino(ino);
-        let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
-        let volume = self.volume();
-        if acl.is_none() && volume.meta().cached_attr(ino).is_some_and(|attr| !has(attr)) {
-            return Ok(());
-        }
-        volume.writer().before_publishing(ino, timeout).await?;
-        volume.meta().wait_for_slot(timeout).await?;
-        if let Some(done) =
-            volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().pending_mtime(ino))
-        {
-            return done;
-        }
-        volume.meta().set_acl_remotely(ino, which, acl, clear_setgid, timeout).await
-    }
 }
 
-fn parse_acl(value: &[u8]) -> Result<Option<Acl>, FsError> {
+pub fn parse_acl(value: &[u8]) -> Result<Option<Acl>, FsError> {
     let (version, entries) = value.split_first_chunk().ok_or(FsError::BadAcl)?;
     if u32::from_le_bytes(*version) != VERSION {
         return Err(FsError::Unsupported("this ACL format version"));

@@ -13,7 +13,7 @@ impl Writer {
     /// error.
     pub fn take_buffered(&self) -> Vec<BufferedWrite> {
         let mut writes = Vec::new();
-        let unjournaled = self.context.client().unanswered().into_iter().filter(|change| !change.is_kept);
+        let unjournaled = self.context.client().durability().unanswered().into_iter().filter(|change| !change.is_kept);
         let unjournaled: BTreeSet<Ino> = unjournaled.flat_map(|change| change.op.named()).collect();
         for file in self.files.all().iter().filter(|file| file.unsent_bytes() > 0 || unjournaled.contains(&file.ino)) {
             let mut state = file.state();

@@ -6,19 +6,16 @@ use crate::error::FsError;
 use crate::meta::LastWrite;
 use kfs_client::CallError;
 use proto::message::{Attr, AttrChange};
-use proto::{Ino, Name, Time};
+use proto::{Ino, Name};
 use std::ops::Range;
 use std::sync::Arc;
 
 impl Writer {
-    /// The time of the file's last unacknowledged write. Call it before taking the metadata cache's lock.
-    pub fn pending_mtime(&self, ino: Ino) -> Option<Time> {
-        Some(self.files.get(ino)?.pending()?.mtime)
-    }
-
-    /// [`Self::pending_mtime`] for the inode that a name last referred to.
+    /// [`OpenFiles::pending_mtime`](super::OpenFiles::pending_mtime) for the inode that a name last referred to.
     pub fn pending_mtime_by_name(&self, dir: Ino, name: &Name) -> LastWrite {
-        LastWrite::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.pending_mtime(ino)?))))
+        LastWrite::new(
+            self.meta.cache().last_inode(dir, name).and_then(|ino| Some((ino, self.files.pending_mtime(ino)?))),
+        )
     }
 
     /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.
@@ -31,7 +28,7 @@ impl Writer {
         // Lock order: the file's state, then the metadata cache.
         let state = file.as_ref().map(|file| file.state());
         let written = state.as_ref().and_then(|state| Some(state.pending()?.mtime));
-        self.meta.set_locally(ino, change, written, self.refusal_handler(ino))
+        self.changes.set_locally(ino, change, written, self.refusal_handler(ino))
     }
 
     /// Extends a file over `range` locally if possible. As for a truncation, the file must have no lock and no
@@ -41,7 +38,7 @@ impl Writer {
             return None;
         }
         let state = file.state();
-        state.is_clean().then(|| self.meta.extend_locally(file.ino(), range, self.refusal_handler(file.ino())))?
+        state.is_clean().then(|| self.changes.extend_locally(file.ino(), range, self.refusal_handler(file.ino())))?
     }
 
     /// A callback that reports a refused truncate or copy to the file's open handles.

@@ -4,14 +4,14 @@
 
 use super::batch::{BatchDraft, Stage, WriteBatch, WriteThroughSender};
 use super::dirty::Dirty;
-use super::failed::FailedWrites;
+use super::open_files::FailedWrites;
 use super::writeback::SentRequest;
 use crate::context::Failures;
 use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use kfs_client::{SessionPosition, WriteAccess};
-use proto::mutex::lock;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
 use std::collections::VecDeque;
@@ -48,6 +48,7 @@ impl Progress {
     }
 }
 
+#[derive(Default)]
 pub struct State {
     /// Created with `O_TMPFILE` and not linked yet.
     is_tmpfile: bool,
@@ -207,39 +208,7 @@ impl State {
 
 impl File {
     pub(super) fn new(ino: Ino, locks: InodeLocks) -> File {
-        File {
-            ino,
-            state: Mutex::new(State {
-                is_tmpfile: false,
-                handles: 0,
-                bypassing: 0,
-                writers: 0,
-                is_mappable: false,
-                is_unfinished: false,
-                undelegated_truncation: None,
-                unsent_access: None,
-                dirty: Dirty::default(),
-                only_in: None,
-                known: SessionPosition::default(),
-                end_span: None,
-                dirty_since: None,
-                written: None,
-                may_continue: false,
-                batches: VecDeque::new(),
-                last_seq: 0,
-                commit_upto: 0,
-                uploads: VecDeque::new(),
-                in_flight: VecDeque::new(),
-                uploading: false,
-                is_reply_task_running: false,
-                is_in_dirty_list: false,
-                failures: Failures::default(),
-                failed_writes: FailedWrites::default(),
-                mtime: Time::default(),
-            }),
-            progress: watch::Sender::new(Progress::default()),
-            locks,
-        }
+        File { ino, state: Mutex::default(), progress: watch::Sender::new(Progress::default()), locks }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {

@@ -3,7 +3,6 @@
 use super::Writer;
 use super::file::{File, Progress};
 use super::handle::FileHandle;
-use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::meta::Found;
 use kfs_client::WaitLimit;
@@ -49,7 +48,7 @@ impl Writer {
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if !reached(&file.progress.borrow(), last) {
-            self.context.client().somebody_waits();
+            self.context.client().requests().somebody_waits();
         }
         // Wait in two steps: progress of earlier requests extends the timeout, and those are known only after
         // submitting.
@@ -67,7 +66,7 @@ impl Writer {
     ) -> Result<(), FsError> {
         let mut progress = file.progress.subscribe();
         let done = progress.wait_for(|p| reached(p));
-        let uploaded = self.context.client().gone_up();
+        let uploaded = self.context.client().requests().gone_up();
         let moved = || {
             let progress = *file.progress.borrow();
             uploaded() + progress.sent.min(last) + progress.acknowledged.min(last)
@@ -105,24 +104,6 @@ impl Writer {
             self.wait_for(&file, timeout, Progress::is_visible).await?;
         }
         Ok(())
-    }
-
-    /// Fails once after a failed write that no call has reported, so that an incomplete file gets no name unnoticed.
-    pub fn check_complete(&self, ino: Ino) -> Result<(), FsError> {
-        let Some(file) = self.files.get(ino) else { return Ok(()) };
-        let mut state = file.state();
-        FailureCursor::new(&state.failures).check(&mut state.failures)?;
-        let cursor = state.failed_writes.cursor();
-        state.failed_writes.check(&cursor)
-    }
-
-    /// Whether [`Self::check_complete`] would fail for any file.
-    pub fn has_incomplete_file(&self) -> bool {
-        let is_incomplete = |file: &Arc<File>| {
-            let state = file.state();
-            state.failures.unreported().is_some() || state.failed_writes.has_unreported()
-        };
-        !self.context.losses().is_empty() && self.files.all().iter().any(is_incomplete)
     }
 
     /// Waits until the file's writes are acknowledged, so that no old data reappears when it grows again. Data beyond
@@ -182,8 +163,8 @@ impl Writer {
     /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
     pub async fn wait_for_truncation(&self, file: &File, timeout: &WaitLimit) -> Result<bool, FsError> {
         let order = file.state().undelegated_truncation;
-        match order.is_some() && order == self.meta.last_extent_change(file.ino) {
-            true => self.meta.wait_for_extent_changes(file.ino, timeout).await,
+        match order.is_some() && order == self.changes.last_extent_change(file.ino) {
+            true => self.changes.wait_for_extent_changes(file.ino, timeout).await,
             false => Ok(false),
         }
     }

@@ -1,15 +1,14 @@
 //! The state of one open(2) call, and its creation and release.
 
 use super::Writer;
-use super::failed::FailedWriteCursor;
 use super::file::File;
+use super::open_files::FailedWriteCursor;
 use crate::context::FailureCursor;
 use crate::error::FsError;
-use crate::kernel::{Pages, PagesDropped};
+use crate::kernel::PagesDropped;
 use crate::locktable::LostFlag;
 use kfs_client::WriteAccess;
-use proto::message::Attr;
-use proto::{Ino, Position};
+use proto::Ino;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -33,7 +32,7 @@ pub struct FileHandle {
 }
 
 impl FileHandle {
-    fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
+    pub(super) fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
         let failure_cursor = FailureCursor::new(&file.state().failures);
         let failed_write_cursor = file.state().failed_writes.cursor();
         FileHandle {
@@ -111,35 +110,6 @@ impl FileHandle {
 }
 
 impl Writer {
-    /// Makes a handle for a file from [`Self::acquire_file`] whose content has this version.
-    pub fn open_handle(&self, file: Arc<File>, version: Position, append: bool) -> (FileHandle, Pages) {
-        let bypasses = {
-            let mut state = file.state();
-            let bypasses = state.bypassing > 0;
-            state.bypassing += u32::from(bypasses);
-            bypasses
-        };
-        let (pages, dropped) = match bypasses {
-            true => (Pages::Bypass, PagesDropped::default()),
-            false => self.kernel.open_pages(file.ino, version),
-        };
-        (FileHandle::new(file, append, bypasses, dropped), pages)
-    }
-
-    /// Makes the first handle of a newly created file.
-    pub fn create_handle(&self, attr: &Attr, append: bool, bypasses: bool) -> (FileHandle, Pages) {
-        let file = self.acquire_file(attr.ino);
-        file.state().bypassing += u32::from(bypasses);
-        let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
-        if !bypasses {
-            // A new file has no cached pages, so none can be stale.
-            self.kernel.set_pages_version(attr.ino, attr.version);
-        }
-        let handle = FileHandle::new(file, append, bypasses, PagesDropped::default());
-        handle.set_writable();
-        (handle, pages)
-    }
-
     /// Releases a handle. Buffered data is sent in the background.
     pub fn close_handle(self: &Arc<Self>, handle: &FileHandle) {
         let is_clean = {
@@ -147,13 +117,13 @@ impl Writer {
             state.bypassing -= u32::from(handle.bypasses);
             state.writers -= u32::from(handle.is_writable.load(Ordering::Relaxed));
             if handle.write_access.get().is_some() && state.unsent_bytes() > 0 {
-                state.unsent_access = Some(self.context.client().write_access(handle.ino()));
+                state.unsent_access = Some(self.context.client().handles().write_access(handle.ino()));
             }
             state.is_clean()
         };
         if !is_clean {
             self.send_all(&handle.file);
         }
-        self.release_file(&handle.file);
+        self.files.release_file(&handle.file);
     }
 }

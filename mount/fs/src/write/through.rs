@@ -44,7 +44,7 @@ impl Writer {
         }
         self.send_ready(file, true);
         timeout.wait(reply).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))?;
-        self.match_failed_writes(&mut file.state(), Some(offset), data);
+        self.files.match_failed_writes(&mut file.state(), Some(offset), data);
         Ok(())
     }
 
@@ -52,7 +52,7 @@ impl Writer {
         let part = Part { offset, from: 0, len: plain.len() as u32 };
         let draft = BatchDraft { parts: vec![part], plain, inline: true };
         let stage = self.seal_inline(ino, state, &draft);
-        state.known = self.context.client().known();
+        state.known = self.context.client().requests().known();
         state.commit_upto = state.push_batch(draft, stage, false, Some(through));
         state.mtime = self.context.client().now();
     }

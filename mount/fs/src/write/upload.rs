@@ -9,9 +9,9 @@ use super::batch::{self, Stage};
 use super::file::{File, State};
 use crate::context::lost;
 use crate::error::FsError;
-use kfs_client::content::{encrypt, start};
+use kfs_base::mutex::lock;
+use kfs_client::content::start;
 use kfs_client::{UPLOADS_MOST, WaitLimit};
-use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -52,7 +52,7 @@ impl Writer {
     pub(super) fn seal_inline(&self, ino: proto::Ino, state: &mut State, draft: &batch::BatchDraft) -> Stage {
         let seal = |part: &batch::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
-            let sealed = self.context.keys().seal_content(plain);
+            let sealed = self.context.client().content().encrypt_now(plain);
             sealed.inspect(|sealed| self.context.keep_for_offline(sealed.hash, &sealed.sealed))
         };
         match draft.parts.iter().map(seal).collect() {
@@ -88,22 +88,24 @@ impl Writer {
                     next
                 };
                 let Some((seq, plain)) = next else { break };
-                sealing.push_back((seq, encrypt(self.context.client(), plain), slot));
+                sealing.push_back((seq, self.context.client().content().encrypt(plain), slot));
             }
             let Some((seq, sealed, slot)) = sealing.pop_front() else { continue };
             let sealed = sealed.await.inspect(|sealed| self.context.keep_for_offline(sealed.hash, &sealed.sealed));
             let (writer, file) = (self.clone(), file.clone());
-            self.context.client().prepare_queued_uploads();
+            self.context.client().content().prepare_queued_uploads();
             // Uploads queue for window space in batch order.
             drop(start(async move {
                 let stage = match sealed {
-                    Ok(sealed) => match writer.context.client().upload_chunk(&sealed, &WaitLimit::for_ever()).await {
-                        Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
-                        Err(error) => Err(FsError::from(error)),
-                    },
+                    Ok(sealed) => {
+                        match writer.context.client().content().upload_chunk(&sealed, &WaitLimit::for_ever()).await {
+                            Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
+                            Err(error) => Err(FsError::from(error)),
+                        }
+                    }
                     Err(reason) => Err(FsError::Sealed { what: "written content", reason }),
                 };
-                writer.uploads.release(slot, writer.context.client().uploads_at_once());
+                writer.uploads.release(slot, writer.context.client().content().uploads_at_once());
                 writer.uploaded(&file, seq, stage);
             }));
         }

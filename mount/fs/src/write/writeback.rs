@@ -16,11 +16,11 @@ use crate::context::{Extent, lost};
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
-use kfs_client::{Reply, RequestOptions, Reservation, Submitted};
+use kfs_base::mutex::lock;
+use kfs_client::{Reply, Request, RequestOptions, Reservation, Submitted};
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
 use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, View, WriteAt};
-use proto::mutex::lock;
 use proto::{SessionId, inline};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -123,14 +123,14 @@ impl Writer {
             return Ok(WriteAttempt::BufferFull);
         }
         let Some(reservation) =
-            reservation.take().or_else(|| self.context.client().take_room(Resource::Bytes, data.len()))
+            reservation.take().or_else(|| self.context.client().quota().take_room(Resource::Bytes, data.len()))
         else {
             self.budget.release(taken);
             return Ok(WriteAttempt::NoReservation);
         };
         let may_continue =
             appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
-        let now = self.context.client().known();
+        let now = self.context.client().requests().known();
         // Appends and positioned writes need separate requests, because the server places only appends at the end. So
         // do writes in a new session: their conflict check must not use the state from before the outage.
         let needs_new_request = state.dirty.is_appended() != appends || state.known.session != now.session;
@@ -147,10 +147,10 @@ impl Writer {
         state.end_span = end_span;
         state.dirty.write(at, data, appends);
         reservation.keep();
-        self.match_failed_writes(&mut state, (!appends).then_some(offset), data);
+        self.files.match_failed_writes(&mut state, (!appends).then_some(offset), data);
         // Release the buffer space and quota of overwritten dirty data.
         self.budget.release(before.0 + taken - state.dirty.buffer_cost());
-        self.context.client().return_room(before.1 + data.len() - state.dirty.bytes());
+        self.context.client().quota().return_room(before.1 + data.len() - state.dirty.bytes());
         let written = Instant::now();
         state.dirty_since.get_or_insert(written);
         state.written = Some(written);
@@ -174,7 +174,7 @@ impl Writer {
     /// The expected offset of an append, and the lease span in which it was determined. `known_end` is a size that the
     /// caller has fetched. `None` if the size is unknown, as during an unacknowledged copy or truncation.
     fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<LeaseSpan>)> {
-        if self.meta.last_extent_change(file.ino).is_some() {
+        if self.changes.last_extent_change(file.ino).is_some() {
             return None;
         }
         // An append follows the previous pending append, even if other clients' appends will move both.
@@ -214,7 +214,7 @@ impl Writer {
     /// needs it.
     pub(super) fn send_ready(self: &Arc<Self>, file: &Arc<File>, force: bool) {
         // Commit well before unreferenced chunks fill the upload window.
-        let enough = COMMIT_BYTES.min(self.context.client().window_bytes() as usize / 4);
+        let enough = COMMIT_BYTES.min(self.context.client().content().window_bytes() as usize / 4);
         let mut state = file.state();
         loop {
             let failed = state
@@ -228,7 +228,7 @@ impl Writer {
                 let batch = state.batches.iter_mut().find(|p| p.seq == seq);
                 let (bytes, through) = batch.map_or((0, None), |p| (p.plain.len(), p.through.take()));
                 if through.is_none() {
-                    self.context.client().return_room(bytes);
+                    self.context.client().quota().return_room(bytes);
                 }
                 let start = state.mark_sent(seq, None);
                 state.push_in_flight(
@@ -259,21 +259,23 @@ impl Writer {
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // A write completes locally only with a reservation, or it may be refused, and without a lock, which binds
             // it to one session. The request carries the time of the write, so sending it does not change mtime again.
-            let local = if reserved && only_in.is_none() { self.meta.write_delegation(file.ino) } else { None };
+            let local = if reserved && only_in.is_none() { self.changes.write_delegation(file.ino) } else { None };
             let is_first_remote = local.is_none() && state.in_flight.is_empty();
             let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
             let (client, terms) =
                 (self.context.client(), RequestOptions { time: state.mtime, only_in, local, known: Some(known) });
+            let write = Request::new(write).with_payload(payload).with_options(terms);
+            let (requests, spent) = (client.requests(), (Resource::Bytes, group.bytes as u64));
             // Submit under the file's mutex, so that requests keep the order of the batches.
             let submitted = match (reserved, parent) {
                 (true, Some(ino)) => {
-                    let [write, getattr] =
-                        client.write_with_view(terms, write, payload, group.bytes, View::Getattr { ino });
-                    self.meta.prefetch_attr(getattr);
-                    write
+                    let mut both =
+                        client.quota().spending(spent, || requests.submit_all([write, View::Getattr { ino }.into()]));
+                    self.meta.prefetch_attr(both.remove(1));
+                    both.remove(0)
                 }
-                (true, None) => client.submit_reserved(terms, write, payload, (Resource::Bytes, group.bytes)),
-                (false, _) => client.submit_on(terms, write, payload),
+                (true, None) => client.quota().spending(spent, || requests.submit(write)),
+                (false, _) => requests.submit(write),
             };
             if !submitted.may_answer() {
                 file.progress.send_modify(|p| p.undelegated = last);
@@ -314,7 +316,7 @@ impl Writer {
             WriteAt::End => attr.size.saturating_sub(len),
         };
         let moved = at == WriteAt::End && base != start;
-        let session = self.context.client().session();
+        let session = self.context.client().requests().session();
         let extents: Vec<(u64, Option<Extent>, u64)> = pieces
             .into_iter()
             .zip(hashes)
@@ -404,7 +406,7 @@ impl Writer {
             tokio::time::sleep(SCAN_INTERVAL).await;
             // Uploaded chunks wait for later chunks, or each scan would cost a request. Commit them after a while so
             // that other clients see them, or at once if uploads wait for their window space.
-            let force = forced.elapsed() >= MAX_DIRTY_AGE || self.context.client().uploads_wait();
+            let force = forced.elapsed() >= MAX_DIRTY_AGE || self.context.client().content().uploads_wait();
             if force {
                 forced = Instant::now();
             }
@@ -420,7 +422,7 @@ impl Writer {
                         return true;
                     }
                     // The pauses of a bandwidth limit would turn each write into an extent of its own.
-                    let expects_more = state.may_continue || self.context.client().has_bwlimit();
+                    let expects_more = state.may_continue || self.context.client().content().has_bwlimit();
                     let idle_delay = if expects_more { MAX_DIRTY_AGE } else { IDLE_DELAY };
                     let is_idle = state.written.is_none_or(|at| at.elapsed() >= idle_delay);
                     let old = !state.may_continue && state.dirty_since.is_some_and(|at| at.elapsed() >= MAX_DIRTY_AGE);
@@ -466,7 +468,7 @@ impl Writer {
                 self.send_all(&file);
             }
         }
-        self.context.client().somebody_waits();
+        self.context.client().requests().somebody_waits();
     }
 
     /// Sets the mtime of dirty data to now. Returns false if there is none, or if another client may have moved or
@@ -501,8 +503,8 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
         };
         // Another thread may still be processing the reply to an earlier truncation or copy, which must be applied
         // first.
-        let waiting_writer = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
-        if let Some(acknowledged) = waiting_writer.map(|writer| writer.meta.when_acknowledged(order)) {
+        let waiting_writer = writer.upgrade().filter(|writer| writer.changes.last_extent_change(file.ino).is_some());
+        if let Some(acknowledged) = waiting_writer.map(|writer| writer.changes.when_acknowledged(order)) {
             acknowledged.await;
         }
         let Some(writer) = writer.upgrade() else { return };
@@ -533,7 +535,7 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
         file.progress.send_modify(|p| p.acknowledged = p.acknowledged.max(last));
     }
     if let Some(writer) = writer.upgrade() {
-        writer.forget_if_done(&file);
+        writer.files.forget_if_done(&file);
     }
 }
 

@@ -23,25 +23,25 @@ async fn reading_acls_costs_no_request() {
     let cluster = TestCluster::in_memory().await;
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let p = wait_limit();
-    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
-    fs.set_acl(dir, AclKind::Default, &acl(), |_| true, &p).await.expect("sets");
-    let (file, opened) = fs.create(CALLER, dir, b"f", 0o666, CreateHow::default(), &p).await.expect("makes");
-    fs.release(opened.handle).expect("closes");
-    fs.setxattr(file.ino, b"user.a", b"1", XattrHow::Set, &p).await.expect("sets");
-    let listed = other.opendir(ROOT);
-    other.readdir(listed, 0, true, &p).await.expect("lists");
-    let seen = other.lookup(other.lookup(ROOT, b"d", &p).await.expect("is there").ino, b"f", &p).await;
+    let dir = fs.names().mkdir(CALLER, ROOT, b"d", 0o755, &p).await.expect("makes").ino;
+    fs.attributes().set_acl(dir, AclKind::Default, &acl(), |_| true, &p).await.expect("sets");
+    let (file, opened) = fs.files().create(CALLER, dir, b"f", 0o666, CreateHow::default(), &p).await.expect("makes");
+    fs.files().release(opened.handle).expect("closes");
+    fs.attributes().setxattr(file.ino, b"user.a", b"1", XattrHow::Set, &p).await.expect("sets");
+    let listed = other.directories().opendir(ROOT);
+    other.directories().readdir(listed, 0, true, &p).await.expect("lists");
+    let seen = other.names().lookup(other.names().lookup(ROOT, b"d", &p).await.expect("is there").ino, b"f", &p).await;
     assert_eq!(seen.expect("is there").ino, file.ino);
 
     let before = cluster.sent();
     for _ in 0..100 {
         for fs in [&fs, &other] {
-            assert_eq!(&fs.getxattr(dir, DEFAULT, &p).await.expect("has one")[..], acl());
-            assert!(fs.getxattr(dir, ACCESS, &p).await.is_err());
-            let access = fs.getxattr(file.ino, ACCESS, &p).await.expect("has one");
+            assert_eq!(&fs.attributes().getxattr(dir, DEFAULT, &p).await.expect("has one")[..], acl());
+            assert!(fs.attributes().getxattr(dir, ACCESS, &p).await.is_err());
+            let access = fs.attributes().getxattr(file.ino, ACCESS, &p).await.expect("has one");
             // The create's mode limits the owner, mask and other entries.
             assert_eq!([access[6], access[14], access[22], access[30], access[38]], [6, 6, 5, 6, 0]);
-            assert!(fs.getxattr(file.ino, b"security.capability", &p).await.is_err());
+            assert!(fs.attributes().getxattr(file.ino, b"security.capability", &p).await.is_err());
         }
     }
     // Only lease renewals were sent.
@@ -55,26 +55,32 @@ async fn acls_follow_the_mode_on_every_mount() {
     let p = wait_limit();
     let who = Caller { umask: 0o027, ..CALLER };
     let node = NewNode { kind: FileKind::File, mode: 0o2666, rdev: 0 };
-    let file = fs.mknod(who, ROOT, b"f", node, &p).await.expect("makes");
+    let file = fs.names().mknod(who, ROOT, b"f", node, &p).await.expect("makes");
     assert_eq!(file.mode, 0o2640);
-    assert_eq!(other.lookup(ROOT, b"f", &p).await.expect("is there").mode, 0o2640);
+    assert_eq!(other.names().lookup(ROOT, b"f", &p).await.expect("is there").mode, 0o2640);
 
-    fs.set_acl(file.ino, AclKind::Access, &acl(), |group| group == 0, &p).await.expect("sets");
-    assert_eq!(other.lookup(ROOT, b"f", &p).await.expect("is there").mode, 0o2770);
-    assert_eq!(&other.getxattr(file.ino, ACCESS, &p).await.expect("has one")[..], acl());
-    assert_eq!(other.listxattr(file.ino, false, &p).await.expect("lists"), [ACCESS, b"\0"].concat());
-    other.setattr(file.ino, SetAttr { mode: Some(0o2741), ..SetAttr::default() }, &p).await.expect("sets");
-    fs.getattr(file.ino, &p).await.expect("is there");
-    assert_eq!(fs.getxattr(file.ino, ACCESS, &p).await.expect("has one")[30], 4);
+    fs.attributes().set_acl(file.ino, AclKind::Access, &acl(), |group| group == 0, &p).await.expect("sets");
+    assert_eq!(other.names().lookup(ROOT, b"f", &p).await.expect("is there").mode, 0o2770);
+    assert_eq!(&other.attributes().getxattr(file.ino, ACCESS, &p).await.expect("has one")[..], acl());
+    assert_eq!(other.attributes().listxattr(file.ino, false, &p).await.expect("lists"), [ACCESS, b"\0"].concat());
+    other.attributes().setattr(file.ino, SetAttr { mode: Some(0o2741), ..SetAttr::default() }, &p).await.expect("sets");
+    fs.attributes().getattr(file.ino, &p).await.expect("is there");
+    assert_eq!(fs.attributes().getxattr(file.ino, ACCESS, &p).await.expect("has one")[30], 4);
     // A caller outside the file's group clears the setgid bit.
-    fs.set_acl(file.ino, AclKind::Access, &acl(), |_| false, &p).await.expect("sets");
-    assert_eq!(fs.getattr(file.ino, &p).await.expect("is there").mode, 0o770);
-    fs.removexattr(file.ino, ACCESS, &p).await.expect("removes");
-    fs.removexattr(file.ino, ACCESS, &p).await.expect("is not there");
-    assert!(fs.getxattr(file.ino, ACCESS, &p).await.is_err());
-    assert_eq!(fs.getattr(file.ino, &p).await.expect("is there").mode, 0o770);
+    fs.attributes().set_acl(file.ino, AclKind::Access, &acl(), |_| false, &p).await.expect("sets");
+    assert_eq!(fs.attributes().getattr(file.ino, &p).await.expect("is there").mode, 0o770);
+    fs.attributes().removexattr(file.ino, ACCESS, &p).await.expect("removes");
+    fs.attributes().removexattr(file.ino, ACCESS, &p).await.expect("is not there");
+    assert!(fs.attributes().getxattr(file.ino, ACCESS, &p).await.is_err());
+    assert_eq!(fs.attributes().getattr(file.ino, &p).await.expect("is there").mode, 0o770);
 
     let errno = |result: Result<(), kfs_fs::error::FsError>| result.expect_err("is refused").errno();
-    assert_eq!(errno(fs.set_acl(file.ino, AclKind::Access, b"\x02\0\0\0x", |_| true, &p).await), libc::EINVAL);
-    assert_eq!(errno(fs.set_acl(file.ino, AclKind::Access, b"\x03\0\0\0", |_| true, &p).await), libc::EOPNOTSUPP);
+    assert_eq!(
+        errno(fs.attributes().set_acl(file.ino, AclKind::Access, b"\x02\0\0\0x", |_| true, &p).await),
+        libc::EINVAL
+    );
+    assert_eq!(
+        errno(fs.attributes().set_acl(file.ino, AclKind::Access, b"\x03\0\0\0", |_| true, &p).await),
+        libc::EOPNOTSUPP
+    );
 }

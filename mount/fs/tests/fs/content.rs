@@ -21,36 +21,37 @@ pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
 }
 
 pub async fn make(fs: &Fs, name: &str, how: CreateHow) -> (u64, u64) {
-    let (stat, opened) = fs.create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+    let (stat, opened) =
+        fs.files().create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
     (stat.ino, opened.handle)
 }
 
 async fn write_all(fs: &Fs, handle: u64, mut offset: u64, data: &[u8]) {
     for part in data.chunks(1 << 20) {
-        assert_eq!(fs.write(handle, offset, part, &wait_limit()).await.expect("writes"), part.len() as u32);
+        assert_eq!(fs.files().write(handle, offset, part, &wait_limit()).await.expect("writes"), part.len() as u32);
         offset += part.len() as u64;
     }
 }
 
 async fn read_all(fs: &Fs, ino: u64) -> Vec<u8> {
     let p = wait_limit();
-    let opened = fs.open(ino, false, &p).await.expect("opens");
+    let opened = fs.files().open(ino, false, &p).await.expect("opens");
     let mut out = Vec::new();
     loop {
-        let data = fs.read(opened.handle, out.len() as u64, 128 << 10, &p).await.expect("reads");
+        let data = fs.files().read(opened.handle, out.len() as u64, 128 << 10, &p).await.expect("reads");
         if data.is_empty() {
             break;
         }
         out.extend_from_slice(&data);
     }
-    fs.flush(opened.handle, &p).await.expect("closes");
-    fs.release(opened.handle).expect("closes");
+    fs.files().flush(opened.handle, &p).await.expect("closes");
+    fs.files().release(opened.handle).expect("closes");
     out
 }
 
 async fn close(fs: &Fs, handle: u64) {
-    fs.flush(handle, &wait_limit()).await.expect("closes");
-    fs.release(handle).expect("closes");
+    fs.files().flush(handle, &wait_limit()).await.expect("closes");
+    fs.files().release(handle).expect("closes");
 }
 
 #[kfs_macros::simulated_test]
@@ -62,7 +63,9 @@ async fn a_burst_of_write_only_creates_bypasses_the_page_cache() {
     let mut made = Vec::new();
     // Bypassing depends on the rate of creates, so a stalled machine needs more files. A unit test has the threshold.
     for number in 0..500 {
-        made.push(fs.create(CALLER, ROOT, format!("f{number}").as_bytes(), 0o644, how, &p).await.expect("makes"));
+        made.push(
+            fs.files().create(CALLER, ROOT, format!("f{number}").as_bytes(), 0o644, how, &p).await.expect("makes"),
+        );
         if made[number].1.pages != Pages::Keep {
             break;
         }
@@ -71,20 +74,21 @@ async fn a_burst_of_write_only_creates_bypasses_the_page_cache() {
     assert!(pages.len() > 16 && pages.ends_with(&[Pages::Bypass]), "{pages:?}");
     let (stat, writer) = made.pop().expect("was made");
     // Other handles also bypass the page cache, as long as any bypassing handle is open.
-    let first = fs.open(stat.ino, false, &p).await.expect("opens");
-    fs.release(writer.handle).expect("closes");
-    let second = fs.open(stat.ino, false, &p).await.expect("opens");
+    let first = fs.files().open(stat.ino, false, &p).await.expect("opens");
+    fs.files().release(writer.handle).expect("closes");
+    let second = fs.files().open(stat.ino, false, &p).await.expect("opens");
     assert_eq!([first.pages, second.pages], [Pages::Bypass; 2]);
-    fs.release(first.handle).expect("closes");
-    fs.release(second.handle).expect("closes");
+    fs.files().release(first.handle).expect("closes");
+    fs.files().release(second.handle).expect("closes");
     let mut later = Vec::new();
     for _ in 0..2 {
-        let opened = fs.open(stat.ino, false, &p).await.expect("opens");
-        fs.read(opened.handle, 0, 1, &p).await.expect("reads");
+        let opened = fs.files().open(stat.ino, false, &p).await.expect("opens");
+        fs.files().read(opened.handle, 0, 1, &p).await.expect("reads");
         later.push(opened.pages);
     }
     assert_eq!(later, [Pages::Drop, Pages::Keep], "what was mapped meanwhile may be older");
-    let (_, opened) = fs.create(CALLER, ROOT, b"read too", 0o644, CreateHow::default(), &p).await.expect("makes");
+    let (_, opened) =
+        fs.files().create(CALLER, ROOT, b"read too", 0o644, CreateHow::default(), &p).await.expect("makes");
     assert_eq!(opened.pages, Pages::Keep);
 }
 
@@ -98,21 +102,21 @@ async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
     // For an open file, the kernel invalidation follows shortly after the other mount's write returns.
     let is_invalidated = Arc::<AtomicBool>::default();
     fs.set_kernel(Arc::new(SlowKernel(Arc::clone(&is_invalidated), Duration::ZERO)));
-    fs.open(ino, false, &p).await.expect("opens");
+    fs.files().open(ino, false, &p).await.expect("opens");
     for content in [b"old", b"new"] {
         write_all(&other, handle, 0, content).await;
-        other.flush(handle, &p).await.expect("is sent");
+        other.files().flush(handle, &p).await.expect("is sent");
         let invalidated = async {
             while !is_invalidated.swap(false, Ordering::AcqRel) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), invalidated).await.expect("the kernel is told");
-        let (first, second) = (fs.open(ino, false, &p).await, fs.open(ino, false, &p).await);
+        let (first, second) = (fs.files().open(ino, false, &p).await, fs.files().open(ino, false, &p).await);
         let (first, second) = (first.expect("opens"), second.expect("opens"));
         assert_eq!([first.pages, second.pages], [Pages::Drop; 2]);
-        assert_eq!(fs.read(first.handle, 0, 3, &p).await.expect("reads")[..], content[..]);
-        let third = fs.open(ino, false, &p).await.expect("opens");
+        assert_eq!(fs.files().read(first.handle, 0, 3, &p).await.expect("reads")[..], content[..]);
+        let third = fs.files().open(ino, false, &p).await.expect("opens");
         assert_eq!(third.pages, Pages::Keep);
         for opened in [first, second, third] {
             close(&fs, opened.handle).await;
@@ -128,16 +132,17 @@ async fn a_sync_write_that_bypasses_the_page_cache_waits_until_durable() {
     let mut last = 0;
     for number in 0..20 {
         let name = format!("f{number}");
-        last = fs.create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes").1.handle;
+        last =
+            fs.files().create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes").1.handle;
     }
     held.send(true).expect("somebody listens");
     let short_limit = || WaitLimit::within(Duration::from_millis(300));
     let synced = WriteHow { appends: false, syncs: true };
-    assert_eq!(fs.write_now(last, 0, b"one", synced).expect("is open"), None);
-    fs.write_as(last, 0, b"one", synced, &short_limit()).await.expect_err("it is in no log");
-    assert_eq!(fs.write_as(last, 3, b"two", WriteHow::default(), &short_limit()).await.expect("writes"), 3);
+    assert_eq!(fs.files().write_now(last, 0, b"one", synced).expect("is open"), None);
+    fs.files().write_as(last, 0, b"one", synced, &short_limit()).await.expect_err("it is in no log");
+    assert_eq!(fs.files().write_as(last, 3, b"two", WriteHow::default(), &short_limit()).await.expect("writes"), 3);
     held.send(false).expect("somebody listens");
-    fs.write_as(last, 6, b"three", synced, &wait_limit()).await.expect("is safe");
+    fs.files().write_as(last, 6, b"three", synced, &wait_limit()).await.expect("is safe");
 }
 
 #[kfs_macros::simulated_test]
@@ -151,13 +156,13 @@ async fn closed_files_are_readable_on_both_mounts() {
         let (ino, handle) = make(&fs, &format!("f{i}"), CreateHow::default()).await;
         let data = bytes(i as u64 + 1, len);
         write_all(&fs, handle, 0, &data).await;
-        assert_eq!(fs.getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
+        assert_eq!(fs.attributes().getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
         close(&fs, handle).await;
         assert!(read_all(&fs, ino).await == data, "{len} bytes here");
         assert!(read_all(&other, ino).await == data, "{len} bytes elsewhere");
-        assert_eq!(other.getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
+        assert_eq!(other.attributes().getattr(ino, &wait_limit()).await.expect("is there").size, len as u64);
     }
-    assert_eq!(fs.dirty_bytes(), 0);
+    assert_eq!(fs.flusher().dirty_bytes(), 0);
 }
 
 /// The server's reply moves the size from the open file's state to the attribute cache, and that state is then dropped.
@@ -167,16 +172,17 @@ async fn a_closed_file_keeps_its_size_while_its_write_is_acknowledged() {
     const FILES: u64 = 200;
     let cluster = TestCluster::in_memory().await;
     let fs = cluster.fs().await;
-    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("makes").ino;
     for i in 0..FILES {
         let name = format!("f{i}");
         let how = CreateHow::default();
-        let (_, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+        let (_, opened) =
+            fs.files().create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
         write_all(&fs, opened.handle, 0, b"1\n").await;
         close(&fs, opened.handle).await;
-        let handle = fs.opendir(dir);
-        let entries = fs.readdir(handle, 2, true, &wait_limit()).await.expect("lists");
-        fs.releasedir(handle).expect("closes");
+        let handle = fs.directories().opendir(dir);
+        let entries = fs.directories().readdir(handle, 2, true, &wait_limit()).await.expect("lists");
+        fs.directories().releasedir(handle).expect("closes");
         assert_eq!(entries.len() as u64, i + 1);
         for entry in entries {
             assert_eq!(entry.stat.expect("it was asked for").size, 2, "{}", String::from_utf8_lossy(&entry.name));
@@ -193,26 +199,26 @@ async fn write_times_do_not_change_when_the_write_is_sent() {
     // An inline write, and a write that takes several requests.
     for len in [100, 12 << 20] {
         write_all(&fs, handle, 0, &bytes(3, len)).await;
-        let written = fs.getattr(ino, &p).await.expect("is there");
+        let written = fs.attributes().getattr(ino, &p).await.expect("is there");
         assert_eq!(written.mtime, written.ctime);
-        fs.flush(handle, &p).await.expect("is sent");
+        fs.files().flush(handle, &p).await.expect("is sent");
         for fs in [&fs, &other] {
-            let sent = fs.getattr(ino, &p).await.expect("is there");
+            let sent = fs.attributes().getattr(ino, &p).await.expect("is there");
             assert_eq!((sent.mtime, sent.ctime), (written.mtime, written.ctime), "after {len} bytes");
         }
     }
-    let before = fs.getattr(ino, &p).await.expect("is there");
-    let after = fs.setattr(ino, SetAttr::default(), &p).await.expect("owners are kept");
+    let before = fs.attributes().getattr(ino, &p).await.expect("is there");
+    let after = fs.attributes().setattr(ino, SetAttr::default(), &p).await.expect("owners are kept");
     assert!(after.ctime > before.ctime && after.mtime == before.mtime, "as chown(-1, -1) has it");
     // A write replaces an explicitly set mtime, even one in the future.
     let far = Time { secs: 5_000_000_000, nanos: 0 };
     let set = SetAttr { mtime: Some(SetTime::At(far)), ..SetAttr::default() };
-    fs.setattr(ino, set, &p).await.expect("is set");
+    fs.attributes().setattr(ino, set, &p).await.expect("is set");
     write_all(&fs, handle, 0, b"more").await;
-    let written = fs.getattr(ino, &p).await.expect("is there").mtime;
+    let written = fs.attributes().getattr(ino, &p).await.expect("is there").mtime;
     assert!(written < far, "{written:?}");
     close(&fs, handle).await;
-    assert_eq!(fs.getattr(ino, &p).await.expect("is there").mtime, written);
+    assert_eq!(fs.attributes().getattr(ino, &p).await.expect("is there").mtime, written);
 }
 
 /// A change that is later in the log gets a later time.
@@ -227,22 +233,22 @@ async fn attribute_changes_are_ordered_after_earlier_writes() {
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     for what in ["chmod", "setxattr", "removexattr", "setfacl"] {
         write_all(&fs, handle, 0, what.as_bytes()).await;
-        let written = fs.getattr(ino, &p).await.expect("is there").mtime;
+        let written = fs.attributes().getattr(ino, &p).await.expect("is there").mtime;
         match what {
             "chmod" => {
                 let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-                fs.setattr(ino, set, &p).await.map(drop)
+                fs.attributes().setattr(ino, set, &p).await.map(drop)
             }
-            "setxattr" => fs.setxattr(ino, b"user.a", b"value", XattrHow::Set, &p).await,
-            "removexattr" => fs.removexattr(ino, b"user.a", &p).await,
-            _ => fs.set_acl(ino, AclKind::Access, ACL, |_| true, &p).await,
+            "setxattr" => fs.attributes().setxattr(ino, b"user.a", b"value", XattrHow::Set, &p).await,
+            "removexattr" => fs.attributes().removexattr(ino, b"user.a", &p).await,
+            _ => fs.attributes().set_acl(ino, AclKind::Access, ACL, |_| true, &p).await,
         }
         .expect(what);
-        let changed = fs.getattr(ino, &p).await.expect("is there");
+        let changed = fs.attributes().getattr(ino, &p).await.expect("is there");
         assert!(changed.mtime == written && changed.ctime > written, "{what}: {written:?}, then {changed:?}");
-        fs.flush(handle, &p).await.expect("is sent");
+        fs.files().flush(handle, &p).await.expect("is sent");
         for fs in [&fs, &other] {
-            let sent = fs.getattr(ino, &p).await.expect("is there");
+            let sent = fs.attributes().getattr(ino, &p).await.expect("is there");
             assert_eq!((sent.mtime, sent.ctime), (changed.mtime, changed.ctime), "{what}");
         }
     }
@@ -261,18 +267,19 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
             let offset = random.below(2 << 20) as usize;
             match random.below(10) {
                 0 => {
-                    fs.setattr(ino, SetAttr { size: Some(offset as u64), ..SetAttr::default() }, &p)
+                    fs.attributes()
+                        .setattr(ino, SetAttr { size: Some(offset as u64), ..SetAttr::default() }, &p)
                         .await
                         .expect("truncates");
                     model.resize(offset, 0);
                 }
-                1 if step % 3 == 0 => fs.fsync(handle, &p).await.expect("syncs"),
+                1 if step % 3 == 0 => fs.files().fsync(handle, &p).await.expect("syncs"),
                 1 => {
                     let len = random.below(700_000) + 1;
                     use FallocateHow::{Clear, ClearAndExtend, Extend, Keep};
                     let how = [Extend, Clear, ClearAndExtend, Keep][random.below(4) as usize];
                     let end = offset + len as usize;
-                    fs.fallocate(handle, offset as u64, len, how, &p).await.expect("allocates");
+                    fs.files().fallocate(handle, offset as u64, len, how, &p).await.expect("allocates");
                     if how.extends() {
                         model.resize(model.len().max(end), 0);
                     }
@@ -284,7 +291,7 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
                 2 => tokio::time::sleep(Duration::from_millis(random.below(80))).await,
                 3 | 4 => {
                     let len = random.below(300_000) as u32;
-                    let read = fs.read(handle, offset as u64, len, &p).await.expect("reads");
+                    let read = fs.files().read(handle, offset as u64, len, &p).await.expect("reads");
                     let from = offset.min(model.len());
                     let to = (offset + len as usize).min(model.len());
                     assert!(read[..] == model[from..to.max(from)], "seed {seed}, step {step}");
@@ -298,7 +305,7 @@ async fn random_writes_reads_and_truncations_agree_with_a_byte_vector() {
                 }
             }
             assert_eq!(
-                fs.getattr(ino, &p).await.expect("is there").size,
+                fs.attributes().getattr(ino, &p).await.expect("is there").size,
                 model.len() as u64,
                 "seed {seed}, step {step}"
             );
@@ -318,27 +325,35 @@ async fn holes_are_found_where_they_were_made() {
     write_all(&fs, handle, 0, &bytes(1, 5000)).await;
     write_all(&fs, handle, 3 << 30, &bytes(2, 700_000)).await;
     let end = (3 << 30) + 700_000;
-    fs.fallocate(handle, 1000, 500, FallocateHow::Clear, &p).await.expect("makes a hole");
-    let before = fs.getattr(ino, &p).await.expect("is there");
-    fs.fallocate(handle, 0, 1 << 40, FallocateHow::Keep, &p).await.expect("changes nothing but times");
-    let after = fs.getattr(ino, &p).await.expect("is there");
+    fs.files().fallocate(handle, 1000, 500, FallocateHow::Clear, &p).await.expect("makes a hole");
+    let before = fs.attributes().getattr(ino, &p).await.expect("is there");
+    fs.files().fallocate(handle, 0, 1 << 40, FallocateHow::Keep, &p).await.expect("changes nothing but times");
+    let after = fs.attributes().getattr(ino, &p).await.expect("is there");
     assert!(after.mtime > before.mtime && (after.size, after.blocks) == (before.size, before.blocks));
-    let there = other.open(ino, false, &p).await.expect("opens").handle;
+    let there = other.files().open(ino, false, &p).await.expect("opens").handle;
     for (fs, handle) in [(&fs, handle), (&other, there)] {
         let holes = [(0, Some(1000)), (1000, Some(1000)), (1499, Some(1499)), (1500, Some(5000)), (end - 1, Some(end))];
         for (from, found) in holes.into_iter().chain([(end, None), (u64::MAX, None)]) {
-            assert_eq!(fs.seek(handle, from, Seek::Hole, &p).await.expect("seeks"), found, "a hole from {from} on");
+            assert_eq!(
+                fs.files().seek(handle, from, Seek::Hole, &p).await.expect("seeks"),
+                found,
+                "a hole from {from} on"
+            );
         }
         let data = [(0, Some(0)), (1000, Some(1500)), (1200, Some(1500)), (5000, Some(3 << 30)), (end, None)];
         for (from, found) in data {
-            assert_eq!(fs.seek(handle, from, Seek::Data, &p).await.expect("seeks"), found, "data from {from} on");
+            assert_eq!(
+                fs.files().seek(handle, from, Seek::Data, &p).await.expect("seeks"),
+                found,
+                "data from {from} on"
+            );
         }
     }
-    fs.fallocate(handle, end, 10, FallocateHow::Extend, &p).await.expect("makes it longer");
-    assert_eq!(fs.getattr(ino, &p).await.expect("is there").size, end + 10);
-    assert_eq!(fs.seek(handle, end, Seek::Data, &p).await.expect("seeks"), None);
-    assert!(fs.fallocate(handle, 1 << 50, 1, FallocateHow::Extend, &p).await.is_err());
-    assert_eq!(other.getattr(ino, &p).await.expect("is there").size, end + 10);
+    fs.files().fallocate(handle, end, 10, FallocateHow::Extend, &p).await.expect("makes it longer");
+    assert_eq!(fs.attributes().getattr(ino, &p).await.expect("is there").size, end + 10);
+    assert_eq!(fs.files().seek(handle, end, Seek::Data, &p).await.expect("seeks"), None);
+    assert!(fs.files().fallocate(handle, 1 << 50, 1, FallocateHow::Extend, &p).await.is_err());
+    assert_eq!(other.attributes().getattr(ino, &p).await.expect("is there").size, end + 10);
 }
 
 #[kfs_macros::simulated_test]
@@ -351,15 +366,15 @@ async fn a_copy_sends_nothing_but_one_request() {
     write_all(&fs, from, 0, &model).await;
     let (copy, to) = make(&fs, "to", CreateHow::default()).await;
     write_all(&fs, to, 0, &bytes(2, 5000)).await;
-    fs.flush(from, &p).await.expect("flushes");
-    fs.flush(to, &p).await.expect("flushes");
+    fs.files().flush(from, &p).await.expect("flushes");
+    fs.files().flush(to, &p).await.expect("flushes");
 
     let sent = || {
         let counters = fs.client().status().counters;
         (counters.requests, counters.chunks_uploaded)
     };
     let (requests, chunks) = sent();
-    assert_eq!(fs.copy_range((from, 0), (to, 3000), u64::from(u32::MAX), &p).await.expect("copies"), 20 << 20);
+    assert_eq!(fs.files().copy_range((from, 0), (to, 3000), u64::from(u32::MAX), &p).await.expect("copies"), 20 << 20);
     assert_eq!(sent(), (requests + 1, chunks));
     let mut copied = bytes(2, 3000);
     copied.extend_from_slice(&model);
@@ -367,14 +382,14 @@ async fn a_copy_sends_nothing_but_one_request() {
     assert!(read_all(&fs, copy).await == copied);
 
     // Copy within one file, then from its end. Overlapping ranges are refused.
-    assert_eq!(fs.copy_range((from, 1_000_000), (from, 7), 300_000, &p).await.expect("copies"), 300_000);
+    assert_eq!(fs.files().copy_range((from, 1_000_000), (from, 7), 300_000, &p).await.expect("copies"), 300_000);
     model.copy_within(1_000_000..1_300_000, 7);
-    assert_eq!(fs.copy_range((from, 20 << 20), (to, 0), 1, &p).await.expect("has no more"), 0);
-    assert!(fs.copy_range((from, 0), (from, 10), 11, &p).await.is_err());
+    assert_eq!(fs.files().copy_range((from, 20 << 20), (to, 0), 1, &p).await.expect("has no more"), 0);
+    assert!(fs.files().copy_range((from, 0), (from, 10), 11, &p).await.is_err());
     // Later writes to the source do not affect the copy.
     write_all(&fs, from, 100, &[7; 1000]).await;
     model[100..1100].fill(7);
-    fs.flush(from, &p).await.expect("flushes");
+    fs.files().flush(from, &p).await.expect("flushes");
     assert!(read_all(&other, ino).await == model);
     assert!(read_all(&other, copy).await == copied);
 }
@@ -386,7 +401,7 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
     let (one, two) = (cluster.fs_slow(Duration::from_millis(20)).await, cluster.fs().await);
     let append = CreateHow { append: true, ..CreateHow::default() };
     let (ino, a) = make(&one, "log", append).await;
-    let b = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let b = two.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
     for i in 0..40 {
         let line = |who: &str| format!("{who} {i:05}{}\n", "!".repeat(i * 37 % 100)).into_bytes();
         for _ in 0..3 {
@@ -397,10 +412,10 @@ async fn two_mounts_with_one_file_open_append_without_loss() {
         write_all(&one, a, 0, &line("one")).await;
         write_all(&two, b, 0, &line("two")).await;
         if i % 3 == 0 {
-            one.flush(a, &wait_limit()).await.expect("flushes");
+            one.files().flush(a, &wait_limit()).await.expect("flushes");
         }
         if i % 4 == 0 {
-            two.flush(b, &wait_limit()).await.expect("flushes");
+            two.files().flush(b, &wait_limit()).await.expect("flushes");
         }
     }
     close(&one, a).await;
@@ -422,12 +437,12 @@ async fn a_remote_append_is_visible_despite_a_dirty_local_append() {
     let (one, two) = (cluster.fs().await, cluster.fs().await);
     let append = CreateHow { append: true, ..CreateHow::default() };
     let (ino, a) = make(&one, "log", append).await;
-    let b = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let b = two.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
     write_all(&one, a, 0, b"one\n").await;
     write_all(&two, b, 0, b"two\n").await;
-    two.flush(b, &wait_limit()).await.expect("closed");
+    two.files().flush(b, &wait_limit()).await.expect("closed");
     // The kernel asks for the size first, and reads no further.
-    let size = one.getattr(ino, &wait_limit()).await.expect("looked at").size;
+    let size = one.attributes().getattr(ino, &wait_limit()).await.expect("looked at").size;
     let read = read_all(&one, ino).await;
     assert!(read == b"two\none\n" || read == b"one\ntwo\n", "{read:?}");
     assert_eq!(size, 8);
@@ -441,18 +456,18 @@ async fn a_remote_append_is_read_before_a_local_append_in_flight() {
         let cluster = TestCluster::in_memory().await;
         let ((one, held), two, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
         let (ino, a) = make(&one, "log", CreateHow { append: true, ..CreateHow::default() }).await;
-        let b = two.open(ino, true, p).await.expect("opens").handle;
+        let b = two.files().open(ino, true, p).await.expect("opens").handle;
         write_all(&one, a, 0, b"one\n").await;
         write_all(&two, b, 0, b"two\n").await;
-        two.flush(b, p).await.expect("closed");
-        let reader = one.open(ino, false, p).await.expect("opens").handle;
+        two.files().flush(b, p).await.expect("closed");
+        let reader = one.files().open(ino, false, p).await.expect("opens").handle;
         held.send_replace(true);
-        let _ = one.flush(a, &WaitLimit::within(Duration::from_millis(50))).await;
+        let _ = one.files().flush(a, &WaitLimit::within(Duration::from_millis(50))).await;
         if is_before {
             write_all(&one, reader, 3, b"\n").await;
             write_all(&one, a, 0, b"new\n").await;
         }
-        let (read, ()) = tokio::join!(one.read(reader, 0, 8, p), async {
+        let (read, ()) = tokio::join!(one.files().read(reader, 0, 8, p), async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             write_all(&one, a, 0, b"end\n").await;
             held.send_replace(false);
@@ -467,12 +482,12 @@ async fn a_rename_waits_until_earlier_writes_are_acknowledged() {
     let cluster = TestCluster::in_memory().await;
     let ((one, held), two, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
     let (ino, handle) = make(&one, "f", CreateHow::default()).await;
-    two.open(ino, false, p).await.expect("opens");
+    two.files().open(ino, false, p).await.expect("opens");
     held.send_replace(true);
     write_all(&one, handle, 0, b"content").await;
-    let (renamed, sent) = tokio::join!(one.rename((ROOT, b"f"), (ROOT, b"g"), RenameHow::Replace, p), async {
+    let (renamed, sent) = tokio::join!(one.names().rename((ROOT, b"f"), (ROOT, b"g"), RenameHow::Replace, p), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        let sent = format!("{:?}", one.client().unanswered()).to_lowercase();
+        let sent = format!("{:?}", one.client().durability().unanswered()).to_lowercase();
         held.send_replace(false);
         sent
     });
@@ -485,20 +500,20 @@ async fn a_rename_waits_until_earlier_writes_are_acknowledged() {
 async fn a_timed_out_link_still_updates_the_link_count() {
     let cluster = TestCluster::in_memory().await;
     let ((fs, held), p) = (cluster.fs_held(Topic::Requests).await, &wait_limit());
-    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     close(&fs, handle).await;
     // A second mount's lookup recalls the delegation, so the link cannot complete locally.
     let other = cluster.fs().await;
-    other.lookup(dir, b"g", p).await.expect_err("is not there");
-    assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 1);
+    other.names().lookup(dir, b"g", p).await.expect_err("is not there");
+    assert_eq!(fs.attributes().getattr(ino, p).await.expect("is there").nlink, 1);
     held.send_replace(true);
-    fs.link(ino, dir, b"g", &WaitLimit::within(Duration::from_millis(50))).await.expect_err("gives up");
+    fs.names().link(ino, dir, b"g", &WaitLimit::within(Duration::from_millis(50))).await.expect_err("gives up");
     held.send_replace(false);
-    fs.client().drain(Duration::from_secs(60)).await;
+    fs.client().durability().drain(Duration::from_secs(60)).await;
     // Let the filesystem process the reply. Until then, getattr would bypass the cache.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 2);
+    assert_eq!(fs.attributes().getattr(ino, p).await.expect("is there").nlink, 2);
 }
 
 /// A write elsewhere in the file must neither establish the file's size nor absorb a pending append.
@@ -508,14 +523,14 @@ async fn appends_land_at_the_end_despite_other_dirty_writes() {
     let (one, two) = (cluster.fs().await, cluster.fs().await);
     let (ino, writer) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, writer, 0, &[b'.'; 1000]).await;
-    one.fsync(writer, &wait_limit()).await.expect("syncs");
-    let log = one.open(ino, true, &wait_limit()).await.expect("opens").handle;
-    let theirs = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    one.files().fsync(writer, &wait_limit()).await.expect("syncs");
+    let log = one.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let theirs = two.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
     let mut expected = vec![b'.'; 1000];
     for is_first in [true, false] {
         // From here on the first mount does not know where the file ends.
         write_all(&two, theirs, 0, b"theirs").await;
-        two.fsync(theirs, &wait_limit()).await.expect("syncs");
+        two.files().fsync(theirs, &wait_limit()).await.expect("syncs");
         expected.extend_from_slice(b"theirs");
         if is_first {
             write_all(&one, writer, 0, b"head").await;
@@ -526,7 +541,7 @@ async fn appends_land_at_the_end_despite_other_dirty_writes() {
         }
         expected[..4].copy_from_slice(if is_first { b"head" } else { b"HEAD" });
         expected.extend_from_slice(b"tail");
-        one.fsync(log, &wait_limit()).await.expect("syncs");
+        one.files().fsync(log, &wait_limit()).await.expect("syncs");
         assert_eq!(String::from_utf8(read_all(&two, ino).await), String::from_utf8(expected.clone()));
     }
     close(&one, log).await;
@@ -540,19 +555,19 @@ async fn an_append_queued_behind_an_upload_leaves_no_hole_when_others_append() {
     let ((one, held), two) = (cluster.fs_held(Topic::Chunks).await, cluster.fs().await);
     let (ino, writer) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, writer, 0, &[b'.'; 600_000]).await;
-    one.fsync(writer, &wait_limit()).await.expect("syncs");
-    let log = one.open(ino, true, &wait_limit()).await.expect("opens").handle;
-    let theirs = two.open(ino, true, &wait_limit()).await.expect("opens").handle;
+    one.files().fsync(writer, &wait_limit()).await.expect("syncs");
+    let log = one.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
+    let theirs = two.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
     held.send(true).expect("somebody listens");
     write_all(&one, writer, 0, &[b','; 300_000]).await;
     write_all(&one, log, 0, b"first, ").await;
     // Wait until background writeback has picked up the dirty data.
     tokio::time::sleep(Duration::from_millis(300)).await;
     write_all(&two, theirs, 0, b"theirs, ").await;
-    two.fsync(theirs, &wait_limit()).await.expect("syncs");
+    two.files().fsync(theirs, &wait_limit()).await.expect("syncs");
     write_all(&one, log, 0, b"second").await;
     held.send(false).expect("somebody listens");
-    one.fsync(log, &wait_limit()).await.expect("syncs");
+    one.files().fsync(log, &wait_limit()).await.expect("syncs");
     let read = read_all(&two, ino).await;
     assert_eq!(String::from_utf8_lossy(&read[600_000..]), "theirs, first, second");
 }
@@ -563,14 +578,14 @@ async fn written_data_survives_a_timed_out_truncate() {
     let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     write_all(&fs, handle, 0, b"first").await;
-    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
     held.send(true).expect("somebody listens");
     write_all(&fs, handle, 5, b", and more").await;
     let short_limit = WaitLimit::within(Duration::from_millis(200));
     let set = SetAttr { size: Some(7), ..SetAttr::default() };
-    fs.setattr(ino, set, &short_limit).await.expect_err("nobody answers");
+    fs.attributes().setattr(ino, set, &short_limit).await.expect_err("nobody answers");
     held.send(false).expect("somebody listens");
-    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
     assert_eq!(read_all(&cluster.fs().await, ino).await, b"first, and more");
     close(&fs, handle).await;
 }
@@ -585,20 +600,20 @@ async fn a_write_error_reaches_the_writer_despite_other_syncs_and_closes() {
     // Too large to be inline, so the write needs the refused chunk upload.
     write_all(&fs, handle, 0, &bytes(1, 600_000)).await;
     for _ in 0..2 {
-        fs.sync_all(Duration::from_secs(60)).await.expect_err("it is in no log");
+        fs.flusher().sync_all(Duration::from_secs(60)).await.expect_err("it is in no log");
     }
-    let other = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let other = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     for handle in [other, handle] {
-        fs.flush(handle, &wait_limit()).await.expect_err("nobody has told it yet");
+        fs.files().flush(handle, &wait_limit()).await.expect_err("nobody has told it yet");
     }
-    fs.release(other).expect("closes");
-    fs.fsync(handle, &wait_limit()).await.expect_err("it may not have been this program's close");
-    fs.fsync(handle, &wait_limit()).await.expect("it was told");
-    fs.flush(handle, &wait_limit()).await.expect("it was told");
-    let late = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
-    fs.fsync(late, &wait_limit()).await.expect("it has nothing to do with it");
-    fs.release(late).expect("closes");
-    fs.release(handle).expect("closes");
+    fs.files().release(other).expect("closes");
+    fs.files().fsync(handle, &wait_limit()).await.expect_err("it may not have been this program's close");
+    fs.files().fsync(handle, &wait_limit()).await.expect("it was told");
+    fs.files().flush(handle, &wait_limit()).await.expect("it was told");
+    let late = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
+    fs.files().fsync(late, &wait_limit()).await.expect("it has nothing to do with it");
+    fs.files().release(late).expect("closes");
+    fs.files().release(handle).expect("closes");
 }
 
 #[kfs_macros::simulated_test]
@@ -607,19 +622,19 @@ async fn a_remote_truncate_is_visible_while_a_write_reply_is_lost() {
     let (one, two) = (cluster.fs().await, cluster.fs().await);
     let (ino, handle) = make(&one, "f", CreateHow::default()).await;
     write_all(&one, handle, 0, b"first").await;
-    one.fsync(handle, &wait_limit()).await.expect("syncs");
+    one.files().fsync(handle, &wait_limit()).await.expect("syncs");
     reply_loss
         .drop_replies_during(async {
             write_all(&one, handle, 5, b", and more").await;
             // Under a delegation, the flush returns without the reply. Otherwise it is interrupted.
             let short_limit = wait_limit().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(100)))));
-            let _ = one.flush(handle, &short_limit).await;
+            let _ = one.files().flush(handle, &short_limit).await;
         })
         .await;
     let set = SetAttr { size: Some(3), ..SetAttr::default() };
-    assert_eq!(two.setattr(ino, set, &wait_limit()).await.expect("truncates").size, 3);
-    assert_eq!(one.lookup(one.root(), b"f", &wait_limit()).await.expect("looks").size, 3);
-    assert_eq!(one.getattr(ino, &wait_limit()).await.expect("looks").size, 3);
+    assert_eq!(two.attributes().setattr(ino, set, &wait_limit()).await.expect("truncates").size, 3);
+    assert_eq!(one.names().lookup(ROOT, b"f", &wait_limit()).await.expect("looks").size, 3);
+    assert_eq!(one.attributes().getattr(ino, &wait_limit()).await.expect("looks").size, 3);
 }
 
 #[kfs_macros::simulated_test]
@@ -630,13 +645,13 @@ async fn sparse_files_are_large_and_holes_are_zeros() {
     let far = (1 << 40) - 5;
     write_all(&fs, handle, far, b"end").await;
     write_all(&fs, handle, 1 << 30, b"middle").await;
-    fs.fsync(handle, &wait_limit()).await.expect("syncs");
-    let stat = fs.getattr(ino, &wait_limit()).await.expect("is there");
+    fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
+    let stat = fs.attributes().getattr(ino, &wait_limit()).await.expect("is there");
     assert_eq!(stat.size, (1 << 40) - 2);
     assert!(stat.blocks < 1024);
-    let read = fs.read(handle, (1 << 30) - 2, 10, &wait_limit()).await.expect("reads");
+    let read = fs.files().read(handle, (1 << 30) - 2, 10, &wait_limit()).await.expect("reads");
     assert_eq!(&read[..], b"\0\0middle\0\0");
-    assert_eq!(&fs.read(handle, far - 1, 100, &wait_limit()).await.expect("reads")[..], b"\0end");
+    assert_eq!(&fs.files().read(handle, far - 1, 100, &wait_limit()).await.expect("reads")[..], b"\0end");
     close(&fs, handle).await;
 }
 
@@ -647,14 +662,14 @@ async fn handles_outlive_names() {
     let p = wait_limit();
     let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
     write_all(&fs, handle, 0, b"content").await;
-    let theirs = other.open(ino, false, &p).await.expect("opens").handle;
-    other.unlink(ROOT, b"f", &p).await.expect("takes away");
+    let theirs = other.files().open(ino, false, &p).await.expect("opens").handle;
+    other.names().unlink(ROOT, b"f", &p).await.expect("takes away");
     write_all(&fs, handle, 7, b" and more").await;
-    fs.fsync(handle, &p).await.expect("syncs");
-    assert_eq!(fs.getattr(ino, &p).await.expect("is there").nlink, 0);
-    assert_eq!(&other.read(theirs, 0, 100, &p).await.expect("reads")[..], b"content and more");
+    fs.files().fsync(handle, &p).await.expect("syncs");
+    assert_eq!(fs.attributes().getattr(ino, &p).await.expect("is there").nlink, 0);
+    assert_eq!(&other.files().read(theirs, 0, 100, &p).await.expect("reads")[..], b"content and more");
     close(&fs, handle).await;
-    assert_eq!(&other.read(theirs, 0, 100, &p).await.expect("reads")[..], b"content and more");
+    assert_eq!(&other.files().read(theirs, 0, 100, &p).await.expect("reads")[..], b"content and more");
     close(&other, theirs).await;
 }
 
@@ -666,7 +681,7 @@ async fn more_than_the_buffer_holds_is_written_in_bounded_memory() {
     let part = bytes(3, 1 << 20);
     for i in 0..100 {
         write_all(&fs, handle, i << 20, &part).await;
-        assert!(fs.dirty_bytes() <= 64 << 20);
+        assert!(fs.flusher().dirty_bytes() <= 64 << 20);
     }
     close(&fs, handle).await;
     let read = read_all(&other, ino).await;
@@ -683,14 +698,14 @@ fn an_append_that_waits_for_buffer_space_refreshes_the_file_size() {
         let (fs, other) = (cluster.fs().await, cluster.fs().await);
         let (ino, log) = make(&fs, "log", CreateHow { append: true, ..CreateHow::default() }).await;
         let (_, big) = make(&fs, "big", CreateHow::default()).await;
-        let theirs = other.open(ino, true, &wait_limit()).await.expect("opens").handle;
+        let theirs = other.files().open(ino, true, &wait_limit()).await.expect("opens").handle;
         let (filler, large_append) = (vec![5; 63 << 20], vec![6; 48 << 20]);
         // The small append finds the buffer nearly full, and the large one must wait until it is nearly empty. By then
         // the small one is sent and another mount has appended, so the file's size is unknown.
-        assert_eq!(fs.write(big, 0, &filler, &wait_limit()).await.expect("writes") as usize, filler.len());
+        assert_eq!(fs.files().write(big, 0, &filler, &wait_limit()).await.expect("writes") as usize, filler.len());
         write_all(&fs, log, 0, b"a little, ").await;
         let (appending, len) = (fs.clone(), large_append.len());
-        let append = tokio::spawn(async move { appending.write(log, 0, &large_append, &wait_limit()).await });
+        let append = tokio::spawn(async move { appending.files().write(log, 0, &large_append, &wait_limit()).await });
         write_all(&other, theirs, 0, b"theirs").await;
         close(&other, theirs).await;
         let Ok(written) = tokio::time::timeout(Duration::from_secs(60), append).await else { return false };
@@ -712,13 +727,13 @@ async fn a_file_whose_write_has_failed_gets_no_new_name() {
     let (old, _) = make(&fs, "doc", CreateHow::default()).await;
     let (_, handle) = make(&fs, "new", CreateHow::default()).await;
     write_all(&fs, handle, 0, &bytes(1, 600_000)).await;
-    let renamed = fs.rename((ROOT, b"new"), (ROOT, b"doc"), RenameHow::Replace, &wait_limit()).await;
+    let renamed = fs.names().rename((ROOT, b"new"), (ROOT, b"doc"), RenameHow::Replace, &wait_limit()).await;
     renamed.expect_err("the content is incomplete");
-    assert_eq!(fs.lookup(ROOT, b"doc", &wait_limit()).await.expect("exists").ino, old);
-    fs.fsync(handle, &wait_limit()).await.expect_err("the writer gets the error too");
+    assert_eq!(fs.names().lookup(ROOT, b"doc", &wait_limit()).await.expect("exists").ino, old);
+    fs.files().fsync(handle, &wait_limit()).await.expect_err("the writer gets the error too");
 
-    let (stat, opened) = fs.tmpfile(CALLER, ROOT, 0o644, false, &wait_limit()).await.expect("creates");
+    let (stat, opened) = fs.files().tmpfile(CALLER, ROOT, 0o644, false, &wait_limit()).await.expect("creates");
     write_all(&fs, opened.handle, 0, &bytes(1, 600_000)).await;
-    fs.link(stat.ino, ROOT, b"linked", &wait_limit()).await.expect_err("the content is incomplete");
-    fs.lookup(ROOT, b"linked", &wait_limit()).await.expect_err("does not exist");
+    fs.names().link(stat.ino, ROOT, b"linked", &wait_limit()).await.expect_err("the content is incomplete");
+    fs.names().lookup(ROOT, b"linked", &wait_limit()).await.expect_err("does not exist");
 }

@@ -69,24 +69,25 @@ async fn make_small(creator: &Fs, dir: u64, count: usize) {
 async fn make_files(creator: &Fs, dir: u64, count: usize, content: impl Fn(&str) -> Vec<u8>) {
     for number in 0..count {
         let (name, how) = (format!("small {number}"), CreateHow::default());
-        let (_, opened) = creator.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
-        creator.write(opened.handle, 0, &content(&name), &wait_limit()).await.expect("writes");
-        creator.flush(opened.handle, &wait_limit()).await.expect("closes");
-        creator.release(opened.handle).expect("closes");
+        let (_, opened) =
+            creator.files().create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+        creator.files().write(opened.handle, 0, &content(&name), &wait_limit()).await.expect("writes");
+        creator.files().flush(opened.handle, &wait_limit()).await.expect("closes");
+        creator.files().release(opened.handle).expect("closes");
     }
 }
 
 /// All entries of a directory, as a listing brings them.
 async fn entries(fs: &Fs, dir: u64) -> Vec<DirEntry> {
-    let handle = fs.opendir(dir);
+    let handle = fs.directories().opendir(dir);
     let (mut all, mut offset) = (Vec::new(), 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists");
+        let entries = fs.directories().readdir(handle, offset, true, &wait_limit()).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         all.extend(entries.into_iter().filter(|entry| !matches!(&entry.name[..], b"." | b"..")));
     }
-    fs.releasedir(handle).expect("it is open");
+    fs.directories().releasedir(handle).expect("it is open");
     all
 }
 
@@ -94,7 +95,7 @@ async fn entries(fs: &Fs, dir: u64) -> Vec<DirEntry> {
 async fn list(fs: &Fs, dir: u64) -> usize {
     let entries = entries(fs, dir).await;
     for entry in &entries {
-        fs.getattr(entry.ino, &wait_limit()).await.expect("is there");
+        fs.attributes().getattr(entry.ino, &wait_limit()).await.expect("is there");
     }
     entries.len()
 }
@@ -104,7 +105,7 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     const NAMES: u64 = 2500;
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
-    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
+    let dir = creator.names().mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     let made: Vec<_> = (0..NAMES)
         .map(|number| {
             let fs = creator.clone();
@@ -112,8 +113,8 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
             tokio::spawn(async move {
                 let how = CreateHow::default();
                 let (_, opened) =
-                    fs.create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
-                fs.release(opened.handle).expect("closes");
+                    fs.files().create(CALLER, dir, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+                fs.files().release(opened.handle).expect("closes");
             })
         })
         .collect();
@@ -137,8 +138,8 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     costs_nothing(&fs, async || {
         for number in 0..NAMES {
             let name = format!("file {number}");
-            fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
-            let absent = fs.lookup(dir, format!("{name}~").as_bytes(), &wait_limit()).await;
+            fs.names().lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
+            let absent = fs.names().lookup(dir, format!("{name}~").as_bytes(), &wait_limit()).await;
             assert!(absent.expect_err("is not").is(Refusal::NotFound));
         }
     })
@@ -152,24 +153,25 @@ async fn a_file_larger_than_the_cache_does_not_evict_a_small_one() {
     let with_cache = async || cluster.fs_with(|config| config.cache_bytes = CACHE as usize).await;
     let write = async |fs: &Fs, name: &[u8], size: u64| {
         let (stat, opened) =
-            fs.create(CALLER, ROOT, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("makes");
+            fs.files().create(CALLER, ROOT, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("makes");
         for offset in (0..size).step_by(CHUNK as usize) {
-            fs.write(opened.handle, offset, &vec![7; CHUNK as usize], &wait_limit()).await.expect("writes");
+            fs.files().write(opened.handle, offset, &vec![7; CHUNK as usize], &wait_limit()).await.expect("writes");
         }
-        fs.sync_all(Duration::from_secs(600)).await.expect("syncs");
-        fs.release(opened.handle).expect("closes");
+        fs.flusher().sync_all(Duration::from_secs(600)).await.expect("syncs");
+        fs.files().release(opened.handle).expect("closes");
         (stat.ino, size)
     };
     // Reads a file and returns the number of downloaded chunks.
     let read = async |fs: &Fs, (ino, size): (u64, u64)| {
         let downloaded = || fs.client().status().counters.chunks_downloaded;
-        let (before, handle) = (downloaded(), fs.open(ino, false, &wait_limit()).await.expect("opens").handle);
+        let (before, handle) = (downloaded(), fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle);
         for offset in (0..size).step_by(CHUNK as usize) {
             assert!(
-                fs.read(handle, offset, CHUNK as u32, &wait_limit()).await.expect("reads") == vec![7; CHUNK as usize]
+                fs.files().read(handle, offset, CHUNK as u32, &wait_limit()).await.expect("reads")
+                    == vec![7; CHUNK as usize]
             );
         }
-        fs.release(handle).expect("closes");
+        fs.files().release(handle).expect("closes");
         downloaded() - before
     };
     let writer = with_cache().await;
@@ -207,11 +209,11 @@ async fn small_files_are_prefetched_before_they_are_opened() {
     let creator = cluster.fs().await;
     make_small(&creator, ROOT, NAMES).await;
     let fs = cluster.fs().await;
-    let handle = fs.opendir(ROOT);
+    let handle = fs.directories().opendir(ROOT);
     let mut entries = Vec::new();
     while entries.len() < NAMES + 2 {
         let offset = entries.last().map_or(0, |entry: &DirEntry| entry.offset);
-        entries.extend(fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists"));
+        entries.extend(fs.directories().readdir(handle, offset, true, &wait_limit()).await.expect("lists"));
     }
     entries.retain(|entry| entry.name.starts_with(b"small"));
     let read = async || {
@@ -224,11 +226,18 @@ async fn small_files_are_prefetched_before_they_are_opened() {
     costs_nothing(&fs, read).await;
     // After a new mount opens three files, it prefetches the following ones.
     let other = cluster.fs().await;
-    let handle = other.opendir(ROOT);
-    while !other.readdir(handle, 0, true, &wait_limit()).await.expect("lists").iter().any(|entry| entry.offset > 2) {}
+    let handle = other.directories().opendir(ROOT);
+    while !other
+        .directories()
+        .readdir(handle, 0, true, &wait_limit())
+        .await
+        .expect("lists")
+        .iter()
+        .any(|entry| entry.offset > 2)
+    {}
     for entry in &entries[..3] {
-        let opened = other.open(entry.ino, false, &wait_limit()).await.expect("opens");
-        other.release(opened.handle).expect("closes");
+        let opened = other.files().open(entry.ino, false, &wait_limit()).await.expect("opens");
+        other.files().release(opened.handle).expect("closes");
     }
     let is_ahead = async {
         loop {
@@ -241,8 +250,8 @@ async fn small_files_are_prefetched_before_they_are_opened() {
     };
     tokio::time::timeout(Duration::from_secs(60), is_ahead).await.expect("some are asked for before they are opened");
     costs_nothing(&other, async || {
-        let opened = other.open(entries[4].ino, false, &wait_limit()).await.expect("opens");
-        other.release(opened.handle).expect("closes");
+        let opened = other.files().open(entries[4].ino, false, &wait_limit()).await.expect("opens");
+        other.files().release(opened.handle).expect("closes");
     })
     .await;
 }
@@ -253,17 +262,18 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     const NAMES: usize = 500;
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
-    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
+    let dir = creator.names().mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     let name = |number: usize| format!("file {number}");
     for number in 0..NAMES {
         let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-        creator.mknod(CALLER, dir, name(number).as_bytes(), node, &wait_limit()).await.expect("makes");
+        creator.names().mknod(CALLER, dir, name(number).as_bytes(), node, &wait_limit()).await.expect("makes");
     }
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
 
     let fs = cluster.fs().await;
-    let dir = fs.lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
-    let stat = async |number: usize| fs.lookup(dir, name(number).as_bytes(), &wait_limit()).await.expect("is there");
+    let dir = fs.names().lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
+    let stat =
+        async |number: usize| fs.names().lookup(dir, name(number).as_bytes(), &wait_limit()).await.expect("is there");
     let ((), cost) = cost(&fs, async {
         for number in 0..NAMES {
             stat(number * 7 % NAMES).await;
@@ -273,7 +283,7 @@ async fn names_of_an_unknown_directory_cost_a_few_requests_however_many() {
     // Two lookups: the first fetches part of the listing, and the second fetches the rest.
     assert_eq!(cost.requests, 4);
     costs_nothing(&fs, async || {
-        let absent = fs.lookup(dir, b"absent", &wait_limit()).await;
+        let absent = fs.names().lookup(dir, b"absent", &wait_limit()).await;
         assert!(absent.is_err_and(|error| error.is(Refusal::NotFound)));
     })
     .await;
@@ -285,20 +295,21 @@ async fn symlinks_come_with_the_listing() {
     const LINKS: usize = 300;
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
-    let dir = creator.mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
+    let dir = creator.names().mkdir(CALLER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..LINKS {
         let name = format!("link {number}");
         creator
+            .names()
             .symlink(CALLER, dir, name.as_bytes(), format!("to {name}").as_bytes(), &wait_limit())
             .await
             .expect("makes");
     }
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
 
     let fs = cluster.fs().await;
     let ((), first) = cost(&fs, async {
         for link in entries(&fs, dir).await {
-            let target = fs.readlink(link.ino, &wait_limit()).await.expect("is there");
+            let target = fs.names().readlink(link.ino, &wait_limit()).await.expect("is there");
             assert_eq!(target, [b"to ", &link.name[..]].concat());
         }
     })
@@ -306,12 +317,12 @@ async fn symlinks_come_with_the_listing() {
     assert!(first.requests <= 2, "{first:?}");
 
     let fs = cluster.fs().await;
-    let dir = fs.lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
+    let dir = fs.names().lookup(ROOT, b"dir", &wait_limit()).await.expect("is there").ino;
     let ((), all) = cost(&fs, async {
         for number in 0..LINKS {
             let name = format!("link {number}");
-            let link = fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
-            fs.readlink(link.ino, &wait_limit()).await.expect("is there");
+            let link = fs.names().lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
+            fs.names().readlink(link.ino, &wait_limit()).await.expect("is there");
         }
     })
     .await;
@@ -342,22 +353,22 @@ async fn walk_through(creator_has_closed: bool) -> (u64, u64) {
     const WIDE: usize = 12;
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
-    let top = creator.mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
+    let top = creator.names().mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..WIDE {
         let name = format!("dir {number}");
-        let dir = creator.mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
+        let dir = creator.names().mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
         for inner in 0..WIDE {
             let name = format!("inner {inner}");
-            creator.mkdir(CALLER, dir, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes");
+            creator.names().mkdir(CALLER, dir, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes");
         }
     }
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
     if creator_has_closed {
         creator.client().clone().close().await;
     }
 
     let fs = cluster.fs().await;
-    let top = fs.lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
+    let top = fs.names().lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
     let before = waits(&fs);
     let (count, cost) = cost(&fs, walk(&fs, top)).await;
     assert_eq!(count, 1 + WIDE + WIDE * WIDE);
@@ -380,16 +391,16 @@ async fn walk(fs: &Fs, dir: u64) -> usize {
 #[kfs_macros::simulated_test]
 async fn find_and_rm_do_not_wait_for_statfs() {
     let (_place, fs, top) = tree(2, 1).await;
-    fs.ask_statfs_ahead();
+    fs.usage().ask_statfs_ahead();
     let inside = entries(&fs, top).await[0].ino;
-    fs.mkdir(CALLER, ROOT, b"later", 0o755, &wait_limit()).await.expect("makes");
-    let handle = fs.opendir(top);
-    fs.readdir(handle, 0, true, &wait_limit()).await.expect("lists");
+    fs.names().mkdir(CALLER, ROOT, b"later", 0o755, &wait_limit()).await.expect("makes");
+    let handle = fs.directories().opendir(top);
+    fs.directories().readdir(handle, 0, true, &wait_limit()).await.expect("lists");
     let before = waits(&fs);
-    assert_eq!(fs.statfs_at(inside, &wait_limit()).await.expect("tells").inodes_used, 6);
-    fs.statfs_at(top, &wait_limit()).await.expect("tells");
+    assert_eq!(fs.usage().statfs_at(inside, &wait_limit()).await.expect("tells").inodes_used, 6);
+    fs.usage().statfs_at(top, &wait_limit()).await.expect("tells");
     assert_eq!(waits(&fs), before);
-    assert_eq!(fs.statfs_at(ROOT, &wait_limit()).await.expect("tells").inodes_used, 7);
+    assert_eq!(fs.usage().statfs_at(ROOT, &wait_limit()).await.expect("tells").inodes_used, 7);
 }
 
 /// Models `grep -r`.
@@ -433,17 +444,17 @@ async fn reading_previously_listed_files_rarely_waits() {
 async fn tree(dirs: usize, files_in_each: usize) -> (TestCluster, Fs, u64) {
     let cluster = TestCluster::in_memory().await;
     let creator = cluster.fs().await;
-    let top = creator.mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
+    let top = creator.names().mkdir(CALLER, ROOT, b"top", 0o755, &wait_limit()).await.expect("makes").ino;
     for number in 0..dirs {
         let name = format!("dir {:03}", number * 23 % dirs);
-        let dir = creator.mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
+        let dir = creator.names().mkdir(CALLER, top, name.as_bytes(), 0o755, &wait_limit()).await.expect("makes").ino;
         make_small(&creator, dir, files_in_each).await;
     }
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
     // Return the delegations, or readers would wait for them to expire.
     creator.client().clone().close().await;
     let fs = cluster.fs().await;
-    let top = fs.lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
+    let top = fs.names().lookup(ROOT, b"top", &wait_limit()).await.expect("is there").ino;
     (cluster, fs, top)
 }
 
@@ -467,10 +478,10 @@ async fn read_through(fs: &Fs, top: u64, expected: usize) {
 }
 
 async fn read_small(fs: &Fs, file: &DirEntry) {
-    let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
-    let content = fs.read(opened.handle, 0, 1000, &wait_limit()).await.expect("reads");
+    let opened = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens");
+    let content = fs.files().read(opened.handle, 0, 1000, &wait_limit()).await.expect("reads");
     assert_eq!(content[..], file.name[..]);
-    fs.release(opened.handle).expect("closes");
+    fs.files().release(opened.handle).expect("closes");
 }
 
 fn waits(fs: &Fs) -> u64 {
@@ -490,29 +501,32 @@ async fn strided_reads_are_prefetched_in_batches() {
     const STEP: u64 = 3 * CHUNK;
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
-    let (stat, opened) =
-        creator.create(CALLER, ROOT, b"table", 0o644, CreateHow::default(), &wait_limit()).await.expect("makes");
+    let (stat, opened) = creator
+        .files()
+        .create(CALLER, ROOT, b"table", 0o644, CreateHow::default(), &wait_limit())
+        .await
+        .expect("makes");
     let piece = noise(b"table").repeat((1 << 20) / (16 << 10));
     for offset in (0..LARGE).step_by(1 << 20) {
-        creator.write(opened.handle, offset, &piece, &wait_limit()).await.expect("writes");
+        creator.files().write(opened.handle, offset, &piece, &wait_limit()).await.expect("writes");
     }
-    creator.flush(opened.handle, &wait_limit()).await.expect("closes");
-    creator.release(opened.handle).expect("closes");
+    creator.files().flush(opened.handle, &wait_limit()).await.expect("closes");
+    creator.files().release(opened.handle).expect("closes");
     make_files(&creator, ROOT, 40, |name| noise(name.as_bytes()).repeat(32)).await;
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
 
     let fs = cluster.fs().await;
     // Warm up, because the download window stays small until the link has been measured.
     for file in entries(&fs, ROOT).await.iter().filter(|file| file.ino != stat.ino) {
-        let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
-        fs.read(opened.handle, 0, 4096, &wait_limit()).await.expect("reads");
-        fs.release(opened.handle).expect("closes");
+        let opened = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens");
+        fs.files().read(opened.handle, 0, 4096, &wait_limit()).await.expect("reads");
+        fs.files().release(opened.handle).expect("closes");
     }
-    let opened = fs.open(stat.ino, false, &wait_limit()).await.expect("opens");
+    let opened = fs.files().open(stat.ino, false, &wait_limit()).await.expect("opens");
     let offsets: Vec<u64> = (0..LARGE).step_by(STEP as usize).collect();
     let (_, cost) = cost(&fs, async {
         for offset in &offsets {
-            let read = fs.read(opened.handle, *offset, 4096, &wait_limit()).await.expect("reads");
+            let read = fs.files().read(opened.handle, *offset, 4096, &wait_limit()).await.expect("reads");
             assert!(read[..] == piece[(offset % (16 << 10)) as usize..][..4096]);
         }
     })
@@ -527,7 +541,7 @@ async fn medium_files_are_prefetched_in_batches() {
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
     make_files(&creator, ROOT, FILES, |name| noise(name.as_bytes())).await;
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
 
     // Hold all downloads until every file is open.
     let (fs, held) = cluster.fs_held(Topic::Reads).await;
@@ -535,14 +549,14 @@ async fn medium_files_are_prefetched_in_batches() {
         held.send_replace(true);
         let mut open = Vec::new();
         for file in entries(&fs, ROOT).await {
-            let opened = fs.open(file.ino, false, &wait_limit()).await.expect("opens");
+            let opened = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens");
             open.push((opened.handle, noise(&file.name)));
         }
         held.send_replace(false);
         for (handle, expected) in open {
-            let content = fs.read(handle, 0, 100_000, &wait_limit()).await.expect("reads");
+            let content = fs.files().read(handle, 0, 100_000, &wait_limit()).await.expect("reads");
             assert!(content[..] == expected[..]);
-            fs.release(handle).expect("closes");
+            fs.files().release(handle).expect("closes");
         }
     })
     .await;
@@ -553,21 +567,22 @@ async fn medium_files_are_prefetched_in_batches() {
 async fn truncating_to_the_current_size_costs_nothing() {
     let cluster = TestCluster::in_memory().await;
     let (fs, p) = (cluster.fs().await, wait_limit());
-    let (stat, opened) = fs.create(CALLER, ROOT, b"extracted", 0o644, CreateHow::default(), &p).await.expect("makes");
+    let (stat, opened) =
+        fs.files().create(CALLER, ROOT, b"extracted", 0o644, CreateHow::default(), &p).await.expect("makes");
     let end = SetAttr { size: Some(5000), mtime: Some(SetTime::Now), ..SetAttr::default() };
     // Background writeback may send the dirty data meanwhile, so this can take several attempts.
     costs_nothing(&fs, async || {
-        fs.write(opened.handle, 0, &[7; 5000], &wait_limit()).await.expect("writes");
-        let written = fs.getattr(stat.ino, &wait_limit()).await.expect("is there").mtime;
-        let truncated = fs.setattr(stat.ino, end, &wait_limit()).await.expect("truncates");
+        fs.files().write(opened.handle, 0, &[7; 5000], &wait_limit()).await.expect("writes");
+        let written = fs.attributes().getattr(stat.ino, &wait_limit()).await.expect("is there").mtime;
+        let truncated = fs.attributes().setattr(stat.ino, end, &wait_limit()).await.expect("truncates");
         assert!(truncated.size == 5000 && truncated.mtime > written, "{truncated:?}");
     })
     .await;
-    let shorter = fs.setattr(stat.ino, SetAttr { size: Some(4000), ..end }, &p).await.expect("truncates");
+    let shorter = fs.attributes().setattr(stat.ino, SetAttr { size: Some(4000), ..end }, &p).await.expect("truncates");
     assert_eq!(shorter.size, 4000);
-    fs.flush(opened.handle, &p).await.expect("closes");
-    fs.release(opened.handle).expect("closes");
-    assert_eq!(cluster.fs().await.lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
+    fs.files().flush(opened.handle, &p).await.expect("closes");
+    fs.files().release(opened.handle).expect("closes");
+    assert_eq!(cluster.fs().await.names().lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
 }
 
 /// On a busy machine, a listing that is processed too late to be cached makes each new name cost a round trip.
@@ -581,7 +596,7 @@ async fn the_first_lookup_caches_the_listing_even_on_a_stalled_runtime() {
         let fs = stalled_runtime.block_on(Fs::open_root(client, config, root, &wait_limit())).expect("opens");
         tokio::runtime::Handle::current().block_on(async {
             let is_absent = async |name| {
-                let found = fs.lookup(ROOT, name, &WaitLimit::within(Duration::from_secs(30))).await;
+                let found = fs.names().lookup(ROOT, name, &WaitLimit::within(Duration::from_secs(30))).await;
                 found.is_err_and(|error| error.is(Refusal::NotFound))
             };
             assert!(is_absent(b"one").await);

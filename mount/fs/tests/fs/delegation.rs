@@ -25,15 +25,18 @@ async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, (u64, u64)) {
 async fn unpack(fs: &Fs, dir: u64, name: &str) {
     let p = &wait_limit();
     // The kernel looks a name up before it creates it.
-    assert!(fs.lookup(dir, name.as_bytes(), p).await.expect_err("is not there").is(Refusal::NotFound));
+    assert!(fs.names().lookup(dir, name.as_bytes(), p).await.expect_err("is not there").is(Refusal::NotFound));
     let how = CreateHow::default();
-    let (stat, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o600, how, p).await.expect("makes");
-    fs.write(opened.handle, 0, &content(name), p).await.expect("writes");
+    let (stat, opened) = fs.files().create(CALLER, dir, name.as_bytes(), 0o600, how, p).await.expect("makes");
+    fs.files().write(opened.handle, 0, &content(name), p).await.expect("writes");
     let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
-    fs.setattr(stat.ino, times, p).await.expect("sets times");
-    fs.setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p).await.expect("sets the mode");
-    fs.flush(opened.handle, p).await.expect("closes");
-    fs.release(opened.handle).expect("closes");
+    fs.attributes().setattr(stat.ino, times, p).await.expect("sets times");
+    fs.attributes()
+        .setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p)
+        .await
+        .expect("sets the mode");
+    fs.files().flush(opened.handle, p).await.expect("closes");
+    fs.files().release(opened.handle).expect("closes");
     assert_unpacked(fs, dir, name).await;
 }
 
@@ -44,7 +47,7 @@ fn content(name: &str) -> Vec<u8> {
 }
 
 async fn assert_unpacked(fs: &Fs, dir: u64, name: &str) {
-    let stat = fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
+    let stat = fs.names().lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is there");
     assert_eq!((stat.size, stat.mtime, stat.mode & 0o7777), (4096, LONG_AGO, 0o640), "{name}: {stat:?}");
 }
 
@@ -58,37 +61,37 @@ async fn names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
 /// Creates a directory, and waits until the mount has its delegation and preallocated inode numbers.
 async fn delegated_dir(fs: &Fs, name: &str) -> u64 {
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").ino;
     for number in 0.. {
         let name = format!("first {number}");
         let ((), (_, waits)) = cost(fs, async {
-            fs.lookup(dir, name.as_bytes(), p).await.expect_err("is not there");
-            fs.mkdir(CALLER, dir, name.as_bytes(), 0o755, p).await.expect("makes");
+            fs.names().lookup(dir, name.as_bytes(), p).await.expect_err("is not there");
+            fs.names().mkdir(CALLER, dir, name.as_bytes(), 0o755, p).await.expect("makes");
         })
         .await;
-        fs.rmdir(dir, name.as_bytes(), p).await.expect("removes");
+        fs.names().rmdir(dir, name.as_bytes(), p).await.expect("removes");
         if waits == 0 {
             break;
         }
         assert!(number < 50, "it never becomes its own");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let handle = fs.opendir(dir);
-    fs.fsyncdir(handle, p).await.expect("syncs");
-    fs.releasedir(handle).expect("is open");
+    let handle = fs.directories().opendir(dir);
+    fs.directories().fsyncdir(handle, p).await.expect("syncs");
+    fs.directories().releasedir(handle).expect("is open");
     dir
 }
 
 /// Waits until the server has acknowledged all locally completed changes, and the filesystem has processed the replies.
 async fn wait_for_replies(fs: &Fs) {
     drain_client(fs).await;
-    fs.sync_all(Duration::from_secs(60)).await.expect("nothing is refused");
+    fs.flusher().sync_all(Duration::from_secs(60)).await.expect("nothing is refused");
 }
 
 /// Waits only until the client has all replies, which adds no counted wait or record.
 async fn drain_client(fs: &Fs) {
-    fs.client().drain(Duration::from_secs(60)).await;
-    let left = fs.client().unanswered();
+    fs.client().durability().drain(Duration::from_secs(60)).await;
+    let left = fs.client().durability().unanswered();
     assert!(left.is_empty(), "{left:?}");
 }
 
@@ -118,19 +121,23 @@ async fn mtime_survives_a_rename_while_the_write_is_in_flight() {
     let dir = delegated_dir(&fs, "dir").await;
     for number in 0..20 {
         let name = format!("f{number}");
-        let (stat, opened) = fs.create(CALLER, dir, b"new", 0o644, CreateHow::default(), p).await.expect("makes");
+        let (stat, opened) =
+            fs.files().create(CALLER, dir, b"new", 0o644, CreateHow::default(), p).await.expect("makes");
         tokio::time::sleep(Duration::from_millis(3)).await;
-        fs.write(opened.handle, 0, b"content", p).await.expect("writes");
-        fs.flush(opened.handle, p).await.expect("closes");
-        fs.release(opened.handle).expect("closes");
-        let written = fs.getattr(stat.ino, p).await.expect("is there").mtime;
+        fs.files().write(opened.handle, 0, b"content", p).await.expect("writes");
+        fs.files().flush(opened.handle, p).await.expect("closes");
+        fs.files().release(opened.handle).expect("closes");
+        let written = fs.attributes().getattr(stat.ino, p).await.expect("is there").mtime;
         assert!(written > stat.mtime);
-        fs.rename((dir, b"new"), (dir, name.as_bytes()), RenameHow::Replace, p).await.expect("renames");
-        assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
-        fs.setattr(stat.ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p).await.expect("sets the mode");
-        assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
+        fs.names().rename((dir, b"new"), (dir, name.as_bytes()), RenameHow::Replace, p).await.expect("renames");
+        assert_eq!(fs.attributes().getattr(stat.ino, p).await.expect("is there").mtime, written);
+        fs.attributes()
+            .setattr(stat.ino, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p)
+            .await
+            .expect("sets the mode");
+        assert_eq!(fs.attributes().getattr(stat.ino, p).await.expect("is there").mtime, written);
         wait_for_replies(&fs).await;
-        assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").mtime, written);
+        assert_eq!(fs.attributes().getattr(stat.ino, p).await.expect("is there").mtime, written);
     }
 }
 
@@ -150,7 +157,7 @@ async fn client_clock_jumps_do_not_affect_file_times() {
     for hour in [-9, 0, 7, -30] {
         hours.store(hour, Ordering::Relaxed);
         let name = format!("at {hour}");
-        let made = fs.mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").mtime.secs;
+        let made = fs.names().mkdir(CALLER, ROOT, name.as_bytes(), 0o755, p).await.expect("makes").mtime.secs;
         assert!(made >= before && made <= Clock::default().now().secs + 1, "{made} at {hour}, {before} before");
         before = made;
     }
@@ -168,11 +175,11 @@ async fn new_times_never_precede_observed_times() {
         })
     };
     let (cluster, p) = (TestCluster::with_clock(clock).await, &wait_limit());
-    let seen = cluster.fs().await.mkdir(CALLER, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;
+    let seen = cluster.fs().await.names().mkdir(CALLER, ROOT, b"seen", 0o755, p).await.expect("makes").ctime;
     hours.store(-1, Ordering::Relaxed);
     let fs = cluster.fs().await;
-    assert_eq!(fs.lookup(ROOT, b"seen", p).await.expect("is there").ctime, seen);
-    let made = fs.mkdir(CALLER, ROOT, b"made", 0o755, p).await.expect("makes").ctime;
+    assert_eq!(fs.names().lookup(ROOT, b"seen", p).await.expect("is there").ctime, seen);
+    let made = fs.names().mkdir(CALLER, ROOT, b"made", 0o755, p).await.expect("makes").ctime;
     assert!(made > seen && made.secs <= Clock::default().now().secs + 1, "{made:?} after {seen:?}");
 }
 
@@ -195,13 +202,16 @@ async fn mode_and_times_set_after_close_share_the_files_record() {
         let name = format!("file {}", tries.len());
         let work = async {
             let how = CreateHow::default();
-            let (stat, opened) = fs.create(CALLER, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
-            fs.write(opened.handle, 0, &content(&name), p).await.expect("writes");
-            fs.flush(opened.handle, p).await.expect("closes");
-            fs.release(opened.handle).expect("closes");
-            fs.setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p).await.expect("sets the mode");
+            let (stat, opened) = fs.files().create(CALLER, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
+            fs.files().write(opened.handle, 0, &content(&name), p).await.expect("writes");
+            fs.files().flush(opened.handle, p).await.expect("closes");
+            fs.files().release(opened.handle).expect("closes");
+            fs.attributes()
+                .setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p)
+                .await
+                .expect("sets the mode");
             let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
-            fs.setattr(stat.ino, times, p).await.expect("sets times");
+            fs.attributes().setattr(stat.ino, times, p).await.expect("sets times");
             drain_client(&fs).await;
         };
         tries.push(cost(&fs, work).await.1);
@@ -215,13 +225,13 @@ async fn a_small_file_costs_no_wait_and_fsync_costs_one_wait() {
     let cluster = TestCluster::with_durable_log().await;
     let (fs, p) = (cluster.fs().await, &wait_limit());
     let dir = delegated_dir(&fs, "dir").await;
-    let (_, log) = fs.create(CALLER, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
+    let (_, log) = fs.files().create(CALLER, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
     let mut tries = Vec::new();
     while tries.last() != Some(&(0, 1)) {
         assert!(tries.len() < 10, "{tries:?}");
         let ((), (_, unpacked)) = cost(&fs, unpack(&fs, dir, &format!("f{}", tries.len()))).await;
-        fs.write(log.handle, 0, &content("log"), p).await.expect("writes");
-        let (synced, (_, waits)) = cost(&fs, fs.fsync(log.handle, p)).await;
+        fs.files().write(log.handle, 0, &content("log"), p).await.expect("writes");
+        let (synced, (_, waits)) = cost(&fs, fs.files().fsync(log.handle, p)).await;
         synced.expect("syncs");
         tries.push((unpacked, waits));
     }
@@ -233,18 +243,19 @@ async fn a_small_file_is_copied_as_one_record() {
     let fs = cluster.fs().await;
     let (top, p) = (delegated_dir(&fs, "top").await, &wait_limit());
     unpack(&fs, top, "from").await;
-    let from = fs.lookup(top, b"from", p).await.expect("is there").ino;
+    let from = fs.names().lookup(top, b"from", p).await.expect("is there").ino;
     costs_at_most(&fs, 1, async |round| {
         let name = format!("to {round}");
-        let source = fs.open(from, false, p).await.expect("opens").handle;
-        let (stat, to) = fs.create(CALLER, top, name.as_bytes(), 0o600, CreateHow::default(), p).await.expect("makes");
-        assert_eq!(fs.copy_range((source, 96), (to.handle, 0), 9000, p).await.expect("copies"), 4000);
-        assert_eq!(fs.read(to.handle, 0, 9000, p).await.expect("reads")[..], content("from")[96..]);
+        let source = fs.files().open(from, false, p).await.expect("opens").handle;
+        let (stat, to) =
+            fs.files().create(CALLER, top, name.as_bytes(), 0o600, CreateHow::default(), p).await.expect("makes");
+        assert_eq!(fs.files().copy_range((source, 96), (to.handle, 0), 9000, p).await.expect("copies"), 4000);
+        assert_eq!(fs.files().read(to.handle, 0, 9000, p).await.expect("reads")[..], content("from")[96..]);
         for handle in [source, to.handle] {
-            fs.flush(handle, p).await.expect("closes");
-            fs.release(handle).expect("closes");
+            fs.files().flush(handle, p).await.expect("closes");
+            fs.files().release(handle).expect("closes");
         }
-        assert_eq!(fs.getattr(stat.ino, p).await.expect("is there").size, 4000);
+        assert_eq!(fs.attributes().getattr(stat.ino, p).await.expect("is there").size, 4000);
     })
     .await;
 }
@@ -261,13 +272,13 @@ async fn a_tree_is_unpacked_without_waiting() {
     // Allow 1.2 records per file and one per directory.
     costs_at_most(&fs, FILES * 6 / 5 + DIRS, async |round| {
         let name = format!("top {round}");
-        fs.lookup(own, name.as_bytes(), p).await.expect_err("is not there");
-        top = fs.mkdir(CALLER, own, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+        fs.names().lookup(own, name.as_bytes(), p).await.expect_err("is not there");
+        top = fs.names().mkdir(CALLER, own, name.as_bytes(), 0o755, p).await.expect("makes").ino;
         dirs.clear();
         for dir in 0..DIRS {
             let name = format!("dir {dir}");
-            fs.lookup(top, name.as_bytes(), p).await.expect_err("is not there");
-            let made = fs.mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+            fs.names().lookup(top, name.as_bytes(), p).await.expect_err("is not there");
+            let made = fs.names().mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
             for file in 0..FILES / DIRS {
                 unpack(&fs, made, &format!("file {file}")).await;
             }
@@ -281,16 +292,16 @@ async fn a_tree_is_unpacked_without_waiting() {
     let found = top;
     assert_eq!(names(&other, found).await.len() as u64, DIRS);
     for (number, dir) in dirs.iter().enumerate() {
-        let dir_there = other.lookup(found, format!("dir {number}").as_bytes(), p).await.expect("is there").ino;
+        let dir_there = other.names().lookup(found, format!("dir {number}").as_bytes(), p).await.expect("is there").ino;
         assert_eq!(dir_there, *dir);
         assert_eq!(names(&other, dir_there).await.len() as u64, FILES / DIRS);
         for file in 0..FILES / DIRS {
             let name = format!("file {file}");
             assert_unpacked(&other, dir_there, &name).await;
-            let ino = other.lookup(dir_there, name.as_bytes(), p).await.expect("is there").ino;
-            let opened = other.open(ino, false, p).await.expect("opens");
-            assert_eq!(other.read(opened.handle, 0, 8192, p).await.expect("reads")[..], content(&name)[..]);
-            other.release(opened.handle).expect("closes");
+            let ino = other.names().lookup(dir_there, name.as_bytes(), p).await.expect("is there").ino;
+            let opened = other.files().open(ino, false, p).await.expect("opens");
+            assert_eq!(other.files().read(opened.handle, 0, 8192, p).await.expect("reads")[..], content(&name)[..]);
+            other.files().release(opened.handle).expect("closes");
         }
     }
     unpack(&fs, dirs[0], "another").await;
@@ -304,25 +315,25 @@ async fn a_tree_is_removed_without_waiting() {
     let fs = cluster.fs().await;
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     for file in 0..FILES {
         unpack(&fs, dir, &format!("file {file}")).await;
     }
     wait_for_replies(&fs).await;
     let ((), (records, waits)) = cost(&fs, async {
         for name in names(&fs, dir).await {
-            fs.lookup(dir, &name, p).await.expect("is there");
-            fs.unlink(dir, &name, p).await.expect("removes");
+            fs.names().lookup(dir, &name, p).await.expect("is there");
+            fs.names().unlink(dir, &name, p).await.expect("removes");
         }
-        assert!(fs.rmdir(top, b"none", p).await.expect_err("is not there").is(Refusal::NotFound));
-        fs.rmdir(top, b"dir", p).await.expect("removes");
+        assert!(fs.names().rmdir(top, b"none", p).await.expect_err("is not there").is(Refusal::NotFound));
+        fs.names().rmdir(top, b"dir", p).await.expect("removes");
         drain_client(&fs).await;
     })
     .await;
     assert!(waits <= 10 && records <= FILES + 1, "{waits} waits, {records} records for {FILES} files");
     assert!(names(&fs, top).await.is_empty());
     let other = cluster.fs().await;
-    let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
+    let found = other.names().lookup(ROOT, b"top", p).await.expect("is there").ino;
     assert!(names(&other, found).await.is_empty());
 }
 
@@ -333,42 +344,47 @@ async fn renames_complete_locally_and_reach_other_mounts() {
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
     let (a, b) = (
-        fs.mkdir(CALLER, top, b"a", 0o755, p).await.expect("makes").ino,
-        fs.mkdir(CALLER, top, b"b", 0o755, p).await.expect("makes").ino,
+        fs.names().mkdir(CALLER, top, b"a", 0o755, p).await.expect("makes").ino,
+        fs.names().mkdir(CALLER, top, b"b", 0o755, p).await.expect("makes").ino,
     );
     for name in ["one", "two", "three"] {
         unpack(&fs, a, name).await;
     }
     let ((), (_, waits)) = cost(&fs, async {
-        fs.rename((a, b"one"), (b, b"uno"), RenameHow::Replace, p).await.expect("moves");
-        fs.rename((a, b"two"), (a, b"three"), RenameHow::Replace, p).await.expect("replaces");
-        let taken = fs.rename((b, b"uno"), (a, b"three"), RenameHow::NoReplace, p).await;
+        fs.names().rename((a, b"one"), (b, b"uno"), RenameHow::Replace, p).await.expect("moves");
+        fs.names().rename((a, b"two"), (a, b"three"), RenameHow::Replace, p).await.expect("replaces");
+        let taken = fs.names().rename((b, b"uno"), (a, b"three"), RenameHow::NoReplace, p).await;
         assert!(taken.expect_err("is taken").is(Refusal::Exists));
-        fs.rename((top, b"a"), (top, b"c"), RenameHow::Replace, p).await.expect("moves a directory");
-        fs.rename((top, b"c"), (top, b"b"), RenameHow::Exchange, p).await.expect("two directories change places");
-        fs.rename((b, b"uno"), (a, b"three"), RenameHow::Exchange, p).await.expect("two files do");
-        let absent = fs.rename((b, b"uno"), (a, b"one"), RenameHow::Exchange, p).await;
+        fs.names().rename((top, b"a"), (top, b"c"), RenameHow::Replace, p).await.expect("moves a directory");
+        fs.names()
+            .rename((top, b"c"), (top, b"b"), RenameHow::Exchange, p)
+            .await
+            .expect("two directories change places");
+        fs.names().rename((b, b"uno"), (a, b"three"), RenameHow::Exchange, p).await.expect("two files do");
+        let absent = fs.names().rename((b, b"uno"), (a, b"one"), RenameHow::Exchange, p).await;
         assert!(absent.expect_err("is not there").is(Refusal::NotFound));
         assert_eq!((names(&fs, a).await, names(&fs, b).await), (vec![b"three".to_vec()], vec![b"uno".to_vec()]));
         for (dir, name, was) in [(a, b"three" as &[u8], "one"), (b, b"uno", "two")] {
-            let ino = fs.lookup(dir, name, p).await.expect("is there").ino;
-            let opened = fs.open(ino, false, p).await.expect("opens");
-            assert_eq!(fs.read(opened.handle, 0, 9000, p).await.expect("reads")[..], content(was));
-            fs.release(opened.handle).expect("closes");
+            let ino = fs.names().lookup(dir, name, p).await.expect("is there").ino;
+            let opened = fs.files().open(ino, false, p).await.expect("opens");
+            assert_eq!(fs.files().read(opened.handle, 0, 9000, p).await.expect("reads")[..], content(was));
+            fs.files().release(opened.handle).expect("closes");
         }
     })
     .await;
     assert_eq!(waits, 0);
     let other = cluster.fs().await;
-    let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
+    let found = other.names().lookup(ROOT, b"top", p).await.expect("is there").ino;
     let there = async |fs: &Fs, dir: u64| {
         names(fs, dir).await.into_iter().map(|n| String::from_utf8(n).unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(there(&other, b).await, ["uno"]);
     assert_eq!(there(&other, found).await, there(&fs, top).await);
     assert_eq!(there(&other, a).await, ["three"]);
-    let (here, there) =
-        (fs.lookup(a, b"three", p).await.expect("is there"), other.lookup(a, b"three", p).await.expect("is there"));
+    let (here, there) = (
+        fs.names().lookup(a, b"three", p).await.expect("is there"),
+        other.names().lookup(a, b"three", p).await.expect("is there"),
+    );
     assert_eq!(here, there);
 }
 
@@ -390,30 +406,30 @@ async fn xattrs_and_acls_are_set_without_waiting() {
     let mut inodes = Vec::new();
     let ((), (_, waits)) = cost(&fs, async {
         unpack(&fs, top, "file").await;
-        inodes.push(fs.lookup(top, b"file", p).await.expect("is there").ino);
-        inodes.push(fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino);
+        inodes.push(fs.names().lookup(top, b"file", p).await.expect("is there").ino);
+        inodes.push(fs.names().mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino);
         for ino in &inodes {
-            fs.setxattr(*ino, b"user.b", b"one", XattrHow::Create, p).await.expect("sets");
-            fs.setxattr(*ino, b"user.a", b"two", XattrHow::Set, p).await.expect("sets");
-            let taken = fs.setxattr(*ino, b"user.a", b"", XattrHow::Create, p).await;
+            fs.attributes().setxattr(*ino, b"user.b", b"one", XattrHow::Create, p).await.expect("sets");
+            fs.attributes().setxattr(*ino, b"user.a", b"two", XattrHow::Set, p).await.expect("sets");
+            let taken = fs.attributes().setxattr(*ino, b"user.a", b"", XattrHow::Create, p).await;
             assert!(taken.expect_err("is there").is(Refusal::Exists));
-            fs.setxattr(*ino, b"user.b", b"three", XattrHow::Replace, p).await.expect("replaces");
-            fs.removexattr(*ino, b"user.a", p).await.expect("removes");
+            fs.attributes().setxattr(*ino, b"user.b", b"three", XattrHow::Replace, p).await.expect("replaces");
+            fs.attributes().removexattr(*ino, b"user.a", p).await.expect("removes");
             for gone in [
-                fs.removexattr(*ino, b"user.a", p).await,
-                fs.setxattr(*ino, b"user.a", b"", XattrHow::Replace, p).await,
+                fs.attributes().removexattr(*ino, b"user.a", p).await,
+                fs.attributes().setxattr(*ino, b"user.a", b"", XattrHow::Replace, p).await,
             ] {
                 assert!(gone.expect_err("is gone").is(Refusal::NoAttribute));
             }
-            fs.removexattr(*ino, ACCESS, p).await.expect("there is none");
-            fs.set_acl(*ino, AclKind::Access, &list(6), |_| true, p).await.expect("sets");
-            assert_eq!(fs.getattr(*ino, p).await.expect("is there").mode & 0o777, 0o670);
-            fs.setattr(*ino, SetAttr { mode: Some(0o751), ..SetAttr::default() }, p).await.expect("sets");
+            fs.attributes().removexattr(*ino, ACCESS, p).await.expect("there is none");
+            fs.attributes().set_acl(*ino, AclKind::Access, &list(6), |_| true, p).await.expect("sets");
+            assert_eq!(fs.attributes().getattr(*ino, p).await.expect("is there").mode & 0o777, 0o670);
+            fs.attributes().setattr(*ino, SetAttr { mode: Some(0o751), ..SetAttr::default() }, p).await.expect("sets");
         }
-        let default = fs.set_acl(inodes[0], AclKind::Default, &list(6), |_| true, p).await;
+        let default = fs.attributes().set_acl(inodes[0], AclKind::Default, &list(6), |_| true, p).await;
         assert!(default.expect_err("is no directory").is(Refusal::NotDirectory));
-        fs.set_acl(inodes[1], AclKind::Default, &list(5), |_| true, p).await.expect("sets");
-        inodes.push(fs.mkdir(CALLER, inodes[1], b"inner", 0o777, p).await.expect("makes").ino);
+        fs.attributes().set_acl(inodes[1], AclKind::Default, &list(5), |_| true, p).await.expect("sets");
+        inodes.push(fs.names().mkdir(CALLER, inodes[1], b"inner", 0o777, p).await.expect("makes").ino);
     })
     .await;
     assert_eq!(waits, 0);
@@ -421,11 +437,11 @@ async fn xattrs_and_acls_are_set_without_waiting() {
     let seen = async |fs: &Fs| {
         let mut seen = Vec::new();
         for ino in &inodes {
-            let stat = fs.getattr(*ino, p).await.expect("is there");
-            let names = fs.listxattr(*ino, true, p).await.expect("lists");
+            let stat = fs.attributes().getattr(*ino, p).await.expect("is there");
+            let names = fs.attributes().listxattr(*ino, true, p).await.expect("lists");
             let mut values = Vec::new();
             for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-                values.push((name.to_vec(), fs.getxattr(*ino, name, p).await.expect("is there").to_vec()));
+                values.push((name.to_vec(), fs.attributes().getxattr(*ino, name, p).await.expect("is there").to_vec()));
             }
             seen.push((stat.mode, stat.ctime, values));
         }
@@ -435,10 +451,10 @@ async fn xattrs_and_acls_are_set_without_waiting() {
     wait_for_replies(&fs).await;
     let other = cluster.fs().await;
     assert_eq!((seen(&other).await, seen(&fs).await), (here.clone(), here));
-    other.setxattr(inodes[0], b"user.b", b"theirs", XattrHow::Set, p).await.expect("sets");
-    assert_eq!(&fs.getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"theirs");
-    fs.setxattr(inodes[0], b"user.b", b"ours", XattrHow::Set, p).await.expect("sets");
-    assert_eq!(&other.getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"ours");
+    other.attributes().setxattr(inodes[0], b"user.b", b"theirs", XattrHow::Set, p).await.expect("sets");
+    assert_eq!(&fs.attributes().getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"theirs");
+    fs.attributes().setxattr(inodes[0], b"user.b", b"ours", XattrHow::Set, p).await.expect("sets");
+    assert_eq!(&other.attributes().getxattr(inodes[0], b"user.b", p).await.expect("is there")[..], b"ours");
 }
 
 /// A rename completes locally but cannot be sent, and another mount then removes its source.
@@ -448,18 +464,18 @@ async fn fsyncdir_reports_a_locally_completed_change_that_was_rejected() {
     let (fs, held) = cluster.fs_held(Topic::Requests).await;
     let p = &wait_limit();
     let dir = delegated_dir(&fs, "dir").await;
-    fs.mkdir(CALLER, dir, b"new", 0o755, p).await.expect("makes");
+    fs.names().mkdir(CALLER, dir, b"new", 0o755, p).await.expect("makes");
     wait_for_replies(&fs).await;
     held.send(true).expect("somebody listens");
-    fs.rename((dir, b"new"), (dir, b"name"), RenameHow::Replace, p).await.expect("is answered here");
+    fs.names().rename((dir, b"new"), (dir, b"name"), RenameHow::Replace, p).await.expect("is answered here");
     let other = cluster.fs().await;
-    let there = other.lookup(ROOT, b"dir", p).await.expect("is there").ino;
-    other.rmdir(there, b"new", p).await.expect("nobody answers for it any more");
+    let there = other.names().lookup(ROOT, b"dir", p).await.expect("is there").ino;
+    other.names().rmdir(there, b"new", p).await.expect("nobody answers for it any more");
     held.send(false).expect("somebody listens");
-    let handle = fs.opendir(dir);
-    fs.fsyncdir(handle, p).await.expect_err("it has not been renamed");
-    fs.fsyncdir(handle, p).await.expect("it was told");
-    fs.releasedir(handle).expect("is open");
+    let handle = fs.directories().opendir(dir);
+    fs.directories().fsyncdir(handle, p).await.expect_err("it has not been renamed");
+    fs.directories().fsyncdir(handle, p).await.expect("it was told");
+    fs.directories().releasedir(handle).expect("is open");
 }
 
 /// The mount and the server compute the total size of an inode's xattrs in the same way.
@@ -470,12 +486,12 @@ async fn the_xattr_size_limit_is_enforced_locally() {
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
     unpack(&fs, top, "file").await;
-    let ino = fs.lookup(top, b"file", p).await.expect("is there").ino;
+    let ino = fs.names().lookup(top, b"file", p).await.expect("is there").ino;
     let value = vec![7; 60_000];
     let mut fitted = 0;
     let refused = loop {
         let name = format!("user.{fitted}");
-        match fs.setxattr(ino, name.as_bytes(), &value, XattrHow::Set, p).await {
+        match fs.attributes().setxattr(ino, name.as_bytes(), &value, XattrHow::Set, p).await {
             Ok(()) => fitted += 1,
             Err(error) => break error,
         }
@@ -483,10 +499,10 @@ async fn the_xattr_size_limit_is_enforced_locally() {
     assert!(refused.is(Refusal::NoSpace) && fitted == 4, "{refused} after {fitted}");
     wait_for_replies(&fs).await;
     let other = cluster.fs().await;
-    let refused = other.setxattr(ino, b"user.4", &value, XattrHow::Set, p).await;
+    let refused = other.attributes().setxattr(ino, b"user.4", &value, XattrHow::Set, p).await;
     assert!(refused.expect_err("is full").is(Refusal::NoSpace));
-    other.setxattr(ino, b"user.4", b"small", XattrHow::Set, p).await.expect("fits");
-    assert_eq!(fs.listxattr(ino, true, p).await.expect("lists").len(), 5 * "user.0\0".len());
+    other.attributes().setxattr(ino, b"user.4", b"small", XattrHow::Set, p).await.expect("fits");
+    assert_eq!(fs.attributes().listxattr(ino, true, p).await.expect("lists").len(), 5 * "user.0\0".len());
 }
 
 /// git writes each object under a temporary name, links it and unlinks the temporary name.
@@ -497,33 +513,33 @@ async fn link_and_unlink_complete_without_waiting() {
     let fs = cluster.fs().await;
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     let ((), (_, waits)) = cost(&fs, async {
         for file in 0..FILES {
             let (temporary, name) = (format!("tmp {file}"), format!("file {file}"));
             unpack(&fs, top, &temporary).await;
-            let ino = fs.lookup(top, temporary.as_bytes(), p).await.expect("is there").ino;
-            fs.lookup(top, name.as_bytes(), p).await.expect_err("is not there");
-            assert_eq!(fs.link(ino, top, name.as_bytes(), p).await.expect("links").nlink, 2);
-            let taken = fs.link(ino, top, name.as_bytes(), p).await;
+            let ino = fs.names().lookup(top, temporary.as_bytes(), p).await.expect("is there").ino;
+            fs.names().lookup(top, name.as_bytes(), p).await.expect_err("is not there");
+            assert_eq!(fs.names().link(ino, top, name.as_bytes(), p).await.expect("links").nlink, 2);
+            let taken = fs.names().link(ino, top, name.as_bytes(), p).await;
             assert!(taken.expect_err("is there").is(Refusal::Exists));
-            fs.unlink(top, temporary.as_bytes(), p).await.expect("removes");
-            let stat = fs.lookup(top, name.as_bytes(), p).await.expect("is there");
+            fs.names().unlink(top, temporary.as_bytes(), p).await.expect("removes");
+            let stat = fs.names().lookup(top, name.as_bytes(), p).await.expect("is there");
             assert_eq!((stat.nlink, stat.ino, stat.mtime), (1, ino, LONG_AGO));
             // Also link the file into another directory, like `cp -al`.
-            fs.link(ino, dir, name.as_bytes(), p).await.expect("links");
+            fs.names().link(ino, dir, name.as_bytes(), p).await.expect("links");
         }
     })
     .await;
     assert_eq!(waits, 0);
     wait_for_replies(&fs).await;
     let other = cluster.fs().await;
-    let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
+    let found = other.names().lookup(ROOT, b"top", p).await.expect("is there").ino;
     for file in 0..FILES {
         let name = format!("file {file}");
         let [one, two] = [found, dir].map(|dir| (dir, name.as_bytes()));
-        let one = other.lookup(one.0, one.1, p).await.expect("is there");
-        assert_eq!(one, other.lookup(two.0, two.1, p).await.expect("is there"));
+        let one = other.names().lookup(one.0, one.1, p).await.expect("is there");
+        assert_eq!(one, other.names().lookup(two.0, two.1, p).await.expect("is there"));
         assert_eq!((one.nlink, one.size, one.mode & 0o7777), (2, 4096, 0o640));
     }
 }
@@ -535,28 +551,28 @@ async fn changes_to_a_file_linked_in_two_directories_complete_locally() {
     let fs = cluster.fs().await;
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let dir = fs.names().mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
     unpack(&fs, top, "file").await;
-    let ino = fs.lookup(top, b"file", p).await.expect("is there").ino;
-    fs.lookup(dir, b"link", p).await.expect_err("is not there");
-    fs.link(ino, dir, b"link", p).await.expect("links");
+    let ino = fs.names().lookup(top, b"file", p).await.expect("is there").ino;
+    fs.names().lookup(dir, b"link", p).await.expect_err("is not there");
+    fs.names().link(ino, dir, b"link", p).await.expect("links");
     wait_for_replies(&fs).await;
     let ((), (_, waits)) = cost(&fs, async {
-        assert_eq!(fs.lookup(dir, b"link", p).await.expect("is there").nlink, 2);
+        assert_eq!(fs.names().lookup(dir, b"link", p).await.expect("is there").nlink, 2);
         let mode = SetAttr { mode: Some(0o604), ..SetAttr::default() };
-        fs.setattr(ino, mode, p).await.expect("sets the mode");
-        fs.rename((dir, b"link"), (top, b"moved"), RenameHow::Replace, p).await.expect("moves");
-        fs.unlink(top, b"file", p).await.expect("removes");
+        fs.attributes().setattr(ino, mode, p).await.expect("sets the mode");
+        fs.names().rename((dir, b"link"), (top, b"moved"), RenameHow::Replace, p).await.expect("moves");
+        fs.names().unlink(top, b"file", p).await.expect("removes");
     })
     .await;
     assert_eq!(waits, 0);
     let other = cluster.fs().await;
-    let found = other.lookup(ROOT, b"top", p).await.expect("is there").ino;
-    let stat = other.lookup(found, b"moved", p).await.expect("is there");
+    let found = other.names().lookup(ROOT, b"top", p).await.expect("is there").ino;
+    let stat = other.names().lookup(found, b"moved", p).await.expect("is there");
     assert_eq!((stat.ino, stat.nlink, stat.mode & 0o7777), (ino, 1, 0o604));
-    assert_eq!(fs.lookup(top, b"moved", p).await.expect("is there"), stat);
-    fs.unlink(top, b"moved", p).await.expect("removes");
-    assert!(other.lookup(found, b"moved", p).await.expect_err("is gone").is(Refusal::NotFound));
+    assert_eq!(fs.names().lookup(top, b"moved", p).await.expect("is there"), stat);
+    fs.names().unlink(top, b"moved", p).await.expect("removes");
+    assert!(other.names().lookup(found, b"moved", p).await.expect_err("is gone").is(Refusal::NotFound));
 }
 
 /// A process may still hold a directory whose removal completed locally.
@@ -566,10 +582,10 @@ async fn creating_in_a_removed_directory_fails() {
     let fs = cluster.fs().await;
     let top = delegated_dir(&fs, "top").await;
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
-    let ((), (_, waits)) = cost(&fs, async { fs.rmdir(top, b"dir", p).await.expect("removes") }).await;
+    let dir = fs.names().mkdir(CALLER, top, b"dir", 0o755, p).await.expect("makes").ino;
+    let ((), (_, waits)) = cost(&fs, async { fs.names().rmdir(top, b"dir", p).await.expect("removes") }).await;
     assert_eq!(waits, 0);
-    let made = fs.mkdir(CALLER, dir, b"inside", 0o755, p).await;
+    let made = fs.names().mkdir(CALLER, dir, b"inside", 0o755, p).await;
     assert!(made.expect_err("has gone").is(Refusal::Stale));
 }
 
@@ -587,14 +603,14 @@ async fn earlier_replies_do_not_overwrite_a_later_change() {
             let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
             for round in 0..100 {
                 let name = format!("dir {worker} {round}");
-                let dir = fs.mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
-                let file = fs.mknod(CALLER, dir, b"one", node, p).await.expect("makes").ino;
-                fs.mknod(CALLER, dir, b"two", node, p).await.expect("makes");
-                fs.rename((dir, b"one"), (dir, b"two"), RenameHow::Exchange, p).await.expect("exchanges");
+                let dir = fs.names().mkdir(CALLER, top, name.as_bytes(), 0o755, p).await.expect("makes").ino;
+                let file = fs.names().mknod(CALLER, dir, b"one", node, p).await.expect("makes").ino;
+                fs.names().mknod(CALLER, dir, b"two", node, p).await.expect("makes");
+                fs.names().rename((dir, b"one"), (dir, b"two"), RenameHow::Exchange, p).await.expect("exchanges");
                 // Let the task that processes the earlier replies run.
                 tokio::task::yield_now().await;
-                let moved = fs.getattr(file, p).await.expect("is there").ctime;
-                assert_eq!(fs.getattr(dir, p).await.expect("is there").mtime, moved, "{name}");
+                let moved = fs.attributes().getattr(file, p).await.expect("is there").ctime;
+                assert_eq!(fs.attributes().getattr(dir, p).await.expect("is there").mtime, moved, "{name}");
             }
         })
     });
@@ -609,36 +625,42 @@ async fn locks_complete_locally_and_exclude_other_mounts() {
     let cluster = TestCluster::with_durable_log().await;
     let (fs, p) = (cluster.fs().await, &wait_limit());
     let dir = delegated_dir(&fs, "dir").await;
-    let (stat, opened) = fs.create(CALLER, dir, b"db", 0o644, CreateHow::default(), p).await.expect("makes");
+    let (stat, opened) = fs.files().create(CALLER, dir, b"db", 0o644, CreateHow::default(), p).await.expect("makes");
     wait_for_replies(&fs).await;
     let of = |owner| LockCall { owner, kind: Some(LockKind::Process), pid: owner as u32, range: LockRange::WHOLE };
     let (_, (records, waits)) = cost(&fs, async {
         for owner in 0..100 {
-            fs.lock(opened.handle, of(owner), LockMode::Exclusive, true, p).await.expect("locks");
-            let holder = fs.test_lock(opened.handle, of(owner + 1), LockMode::Shared, p).await.expect("tells");
+            fs.files().lock(opened.handle, of(owner), LockMode::Exclusive, true, p).await.expect("locks");
+            let holder = fs.files().test_lock(opened.handle, of(owner + 1), LockMode::Shared, p).await.expect("tells");
             assert_eq!(holder.map(|holder| holder.pid), Some(owner as u32));
-            let taken = fs.lock(opened.handle, of(owner + 1), LockMode::Shared, false, p).await;
+            let taken = fs.files().lock(opened.handle, of(owner + 1), LockMode::Shared, false, p).await;
             assert!(taken.expect_err("is taken").is(Refusal::WouldBlock));
-            fs.unlock(opened.handle, of(owner), p).await.expect("gives it up");
+            fs.files().unlock(opened.handle, of(owner), p).await.expect("gives it up");
         }
-        fs.lock(opened.handle, of(7), LockMode::Exclusive, true, p).await.expect("locks");
+        fs.files().lock(opened.handle, of(7), LockMode::Exclusive, true, p).await.expect("locks");
     })
     .await;
     assert!(waits == 0 && records <= 203, "{records} records, {waits} waits");
 
     let other = cluster.fs().await;
-    let ino =
-        other.lookup(other.lookup(ROOT, b"dir", p).await.expect("is there").ino, b"db", p).await.expect("is there").ino;
+    let ino = other
+        .names()
+        .lookup(other.names().lookup(ROOT, b"dir", p).await.expect("is there").ino, b"db", p)
+        .await
+        .expect("is there")
+        .ino;
     assert_eq!(ino, stat.ino);
-    let there = other.open(ino, false, p).await.expect("opens").handle;
-    let taken = other.lock(there, of(7), LockMode::Exclusive, false, p).await;
+    let there = other.files().open(ino, false, p).await.expect("opens").handle;
+    let taken = other.files().lock(there, of(7), LockMode::Exclusive, false, p).await;
     assert!(taken.expect_err("is taken").is(Refusal::WouldBlock));
-    fs.write(opened.handle, 0, b"written", p).await.expect("writes");
-    let (locked, unlocked) =
-        tokio::join!(other.lock(there, of(7), LockMode::Exclusive, true, p), fs.unlock(opened.handle, of(7), p));
+    fs.files().write(opened.handle, 0, b"written", p).await.expect("writes");
+    let (locked, unlocked) = tokio::join!(
+        other.files().lock(there, of(7), LockMode::Exclusive, true, p),
+        fs.files().unlock(opened.handle, of(7), p)
+    );
     locked.expect("gets it");
     unlocked.expect("gives it up");
-    assert_eq!(other.read(there, 0, 10, p).await.expect("reads")[..], b"written"[..]);
+    assert_eq!(other.files().read(there, 0, 10, p).await.expect("reads")[..], b"written"[..]);
 }
 
 /// Two mounts alternate in one directory, and each always sees the other's latest change.
@@ -648,30 +670,33 @@ async fn mounts_that_take_turns_see_each_other() {
     let mounts = [cluster.fs().await, cluster.fs().await];
     let p = &wait_limit();
     let dir = delegated_dir(&mounts[0], "turns").await;
-    mounts[1].lookup(ROOT, b"turns", p).await.expect("is there");
+    mounts[1].names().lookup(ROOT, b"turns", p).await.expect("is there");
     for round in 0..60 {
         let (fs, other) = (&mounts[round % 2], &mounts[(round + 1) % 2]);
         let name = format!("round {}", round / 4);
         match round % 4 {
             0 => unpack(fs, dir, &name).await,
             1 => fs
+                .attributes()
                 .setattr(
-                    fs.lookup(dir, name.as_bytes(), p).await.expect("is there").ino,
+                    fs.names().lookup(dir, name.as_bytes(), p).await.expect("is there").ino,
                     SetAttr { mode: Some(0o600), ..SetAttr::default() },
                     p,
                 )
                 .await
                 .map(drop)
                 .expect("sets"),
-            2 => fs.rename((dir, name.as_bytes()), (dir, b"moved"), RenameHow::Replace, p).await.expect("moves"),
-            _ => fs.unlink(dir, b"moved", p).await.expect("removes"),
+            2 => {
+                fs.names().rename((dir, name.as_bytes()), (dir, b"moved"), RenameHow::Replace, p).await.expect("moves")
+            }
+            _ => fs.names().unlink(dir, b"moved", p).await.expect("removes"),
         }
         let (here, there) = (names(fs, dir).await, names(other, dir).await);
         assert_eq!(here, there, "round {round}");
         if let Some(name) = here.first() {
             assert_eq!(
-                fs.lookup(dir, name, p).await.expect("is there"),
-                other.lookup(dir, name, p).await.expect("is there"),
+                fs.names().lookup(dir, name, p).await.expect("is there"),
+                other.names().lookup(dir, name, p).await.expect("is there"),
                 "round {round}"
             );
         }
@@ -689,10 +714,10 @@ async fn an_open_does_not_wait_for_another_files_delayed_prefetch() {
     let mut files = Vec::new();
     for number in 0..12 {
         let (name, how) = (format!("f{number}"), CreateHow::default());
-        let (stat, opened) = creator.create(CALLER, ROOT, name.as_bytes(), 0o644, how, p).await.expect("makes");
-        creator.write(opened.handle, 0, b"content", p).await.expect("writes");
-        creator.flush(opened.handle, p).await.expect("closes");
-        creator.release(opened.handle).expect("closes");
+        let (stat, opened) = creator.files().create(CALLER, ROOT, name.as_bytes(), 0o644, how, p).await.expect("makes");
+        creator.files().write(opened.handle, 0, b"content", p).await.expect("writes");
+        creator.files().flush(opened.handle, p).await.expect("closes");
+        creator.files().release(opened.handle).expect("closes");
         files.push(stat.ino);
     }
     let fs = cluster.fs().await;
@@ -700,15 +725,18 @@ async fn an_open_does_not_wait_for_another_files_delayed_prefetch() {
     // After a second without contention, another mount gets the delegation of one file's content.
     let (other, held) = cluster.fs_held(Topic::Requests).await;
     tokio::time::sleep(Duration::from_millis(1200)).await;
-    other.open(files[6], false, p).await.expect("opens");
+    other.files().open(files[6], false, p).await.expect("opens");
     assert!(other.client().promises().is_delegated(&Lease::Content(Ino(files[6]))));
     held.send_replace(true);
     // From the fourth file on, these are prefetched together with the delegated file.
     for ino in &files[..6] {
-        let opened = tokio::time::timeout(Duration::from_secs(3), fs.open(*ino, false, p)).await;
-        fs.release(opened.expect("does not wait for the late one").expect("opens").handle).expect("closes");
+        let opened = tokio::time::timeout(Duration::from_secs(3), fs.files().open(*ino, false, p)).await;
+        fs.files().release(opened.expect("does not wait for the late one").expect("opens").handle).expect("closes");
     }
-    assert!(tokio::time::timeout(Duration::from_millis(100), fs.open(files[6], false, p)).await.is_err(), "it is late");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(100), fs.files().open(files[6], false, p)).await.is_err(),
+        "it is late"
+    );
     held.send_replace(false);
-    fs.open(files[6], false, p).await.expect("opens");
+    fs.files().open(files[6], false, p).await.expect("opens");
 }

@@ -4,7 +4,7 @@ use crate::quota::{close, make, write};
 use kfs_cluster::{TestCluster, all_names, wait_limit};
 use kfs_fs::ROOT;
 use proto::log::Topic;
-use server::disk::{Databases, Disk, Files, Space};
+use server::storage::disk::{Databases, Disk, Files, Space};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,15 +46,17 @@ async fn a_writer_with_more_unstored_content_than_it_retains_gets_enospc_and_can
 
     let steps = async {
         let error = loop {
-            fs.fsync(handle, &wait_limit()).await.expect("accepted writes are kept");
+            fs.files().fsync(handle, &wait_limit()).await.expect("accepted writes are kept");
             if let (_, Some(error)) = write(&fs, handle, content.len() as u64, b"more").await {
                 break error;
             }
         };
         assert_eq!(error.errno(), libc::ENOSPC);
-        assert!(fs.read(handle, 3 << 20, 100, &wait_limit()).await.expect("reads") == content[3 << 20..][..100]);
+        assert!(
+            fs.files().read(handle, 3 << 20, 100, &wait_limit()).await.expect("reads") == content[3 << 20..][..100]
+        );
         close(&fs, handle).await;
-        fs.unlink(ROOT, b"large", &wait_limit()).await.expect("deletes");
+        fs.names().unlink(ROOT, b"large", &wait_limit()).await.expect("deletes");
         assert!(!all_names(&cluster.fs().await, ROOT).await.contains(&b"large".to_vec()));
     };
     tokio::time::timeout(Duration::from_secs(60), steps).await.expect("nothing waits for space");

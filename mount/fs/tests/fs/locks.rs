@@ -5,7 +5,7 @@ use crate::slow::{RECORD_DELAY, unpack};
 use kfs_client::{CallError, WaitLimit};
 use kfs_cluster::{CALLER, TestCluster, wait_limit};
 use kfs_fs::error::FsError;
-use kfs_fs::{CreateHow, Fs, Kernel, KernelInvalidation, LockCall};
+use kfs_fs::{CreateHow, Fs, Kernel, KernelInvalidation, LockCall, ROOT};
 use proto::log::Topic;
 use proto::message::LockKind::{Flock, OpenFile, Process};
 use proto::message::LockMode::{Exclusive, Shared};
@@ -25,13 +25,13 @@ fn lock_call(owner: u64, kind: LockKind) -> LockCall {
 async fn two_mounts(cluster: &TestCluster) -> ((Fs, u64), (Fs, u64)) {
     let (one, two) = (cluster.fs().await, cluster.fs().await);
     let how = CreateHow::default();
-    let (stat, opened) = one.create(CALLER, one.root(), b"f", 0o644, how, &wait_limit()).await.expect("makes");
-    let again = two.open(stat.ino, false, &wait_limit()).await.expect("opens");
+    let (stat, opened) = one.files().create(CALLER, ROOT, b"f", 0o644, how, &wait_limit()).await.expect("makes");
+    let again = two.files().open(stat.ino, false, &wait_limit()).await.expect("opens");
     ((one, opened.handle), (two, again.handle))
 }
 
 async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
-    match fs.lock(handle, call, Exclusive, false, &wait_limit()).await {
+    match fs.files().lock(handle, call, Exclusive, false, &wait_limit()).await {
         Ok(()) => true,
         Err(error) if error.is(Refusal::WouldBlock) => false,
         Err(error) => panic!("{error}"),
@@ -41,7 +41,7 @@ async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
 /// Requests an unavailable lock and gives up. The mount waits only 100 ms for the server to confirm the cancellation,
 /// so on a busy machine the error can differ.
 async fn assert_lock_is_abandoned(fs: &Fs, handle: u64, wait: bool, short_limit: WaitLimit) {
-    match fs.lock(handle, lock_call(2, Flock), Exclusive, wait, &short_limit).await {
+    match fs.files().lock(handle, lock_call(2, Flock), Exclusive, wait, &short_limit).await {
         Err(error) if error.is(Refusal::Cancelled) => {}
         Err(FsError::Call(CallError::Interrupted | CallError::TimedOut { .. })) => {}
         other => panic!("{other:?}"),
@@ -53,19 +53,19 @@ async fn a_new_lock_holder_reads_the_previous_holders_writes() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
     for round in 0..20_u64 {
-        one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
+        one.files().lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
         assert!(!try_lock(&two, b, lock_call(2, Process)).await);
         let waiting = {
             let two = two.clone();
             tokio::spawn(async move {
-                two.lock(b, lock_call(2, Process), Exclusive, true, &wait_limit()).await.expect("gets it");
-                let read = two.read(b, 0, 8, &wait_limit()).await.expect("reads");
-                two.unlock(b, lock_call(2, Process), &wait_limit()).await.expect("gives it up");
+                two.files().lock(b, lock_call(2, Process), Exclusive, true, &wait_limit()).await.expect("gets it");
+                let read = two.files().read(b, 0, 8, &wait_limit()).await.expect("reads");
+                two.files().unlock(b, lock_call(2, Process), &wait_limit()).await.expect("gives it up");
                 read
             })
         };
-        one.write(a, 0, &round.to_le_bytes(), &wait_limit()).await.expect("writes");
-        one.unlock(a, lock_call(1, Process), &wait_limit()).await.expect("gives it up");
+        one.files().write(a, 0, &round.to_le_bytes(), &wait_limit()).await.expect("writes");
+        one.files().unlock(a, lock_call(1, Process), &wait_limit()).await.expect("gives it up");
         let read = tokio::time::timeout(TIMEOUT, waiting).await.expect("is woken").expect("does not panic");
         assert_eq!(read[..], round.to_le_bytes());
     }
@@ -101,16 +101,16 @@ async fn stale_pages_are_dropped_even_after_a_long_lock_wait() {
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
     let pages_dropped = Arc::<AtomicBool>::default();
     two.set_kernel(Arc::new(SlowKernel(Arc::clone(&pages_dropped), Duration::from_millis(200))));
-    one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
+    one.files().lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
     let short_limit = WaitLimit::within(Duration::from_millis(2000));
     let write_and_unlock = async {
         tokio::time::sleep(Duration::from_millis(2300)).await;
         pages_dropped.store(false, Ordering::Release);
-        one.write(a, 0, b"new", &wait_limit()).await.expect("writes");
-        one.unlock(a, lock_call(1, Process), &wait_limit()).await.expect("gives it up");
+        one.files().write(a, 0, b"new", &wait_limit()).await.expect("writes");
+        one.files().unlock(a, lock_call(1, Process), &wait_limit()).await.expect("gives it up");
     };
     let (locked, ()) =
-        tokio::join!(two.lock(b, lock_call(2, Process), Exclusive, true, &short_limit), write_and_unlock);
+        tokio::join!(two.files().lock(b, lock_call(2, Process), Exclusive, true, &short_limit), write_and_unlock);
     locked.expect("gets it");
     assert!(pages_dropped.load(Ordering::Acquire));
 }
@@ -120,12 +120,12 @@ async fn a_lock_fails_if_stale_pages_cannot_be_dropped() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
     two.set_kernel(Arc::new(SlowKernel(Arc::default(), Duration::from_secs(10))));
-    one.write(a, 0, b"new", &wait_limit()).await.expect("writes");
-    one.fsync(a, &wait_limit()).await.expect("syncs");
+    one.files().write(a, 0, b"new", &wait_limit()).await.expect("writes");
+    one.files().fsync(a, &wait_limit()).await.expect("syncs");
     let short_limit = WaitLimit::within(Duration::from_millis(500));
-    let locked = two.lock(b, lock_call(2, Process), Exclusive, true, &short_limit).await;
+    let locked = two.files().lock(b, lock_call(2, Process), Exclusive, true, &short_limit).await;
     assert!(matches!(locked, Err(FsError::Call(CallError::TimedOut { .. }))), "{locked:?}");
-    one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("nobody has it");
+    one.files().lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("nobody has it");
 }
 
 /// The lock request waits for the recall of a delegation whose holder does not respond.
@@ -134,12 +134,12 @@ async fn a_nonblocking_lock_obeys_the_normal_timeout() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
     let (third, held) = cluster.fs_held(Topic::Requests).await;
-    let ino = third.lookup(third.root(), b"f", &wait_limit()).await.expect("looks").ino;
-    let c = third.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let ino = third.names().lookup(ROOT, b"f", &wait_limit()).await.expect("looks").ino;
+    let c = third.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     for _ in 0..15 {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        third.write(c, 0, b"mine", &wait_limit()).await.expect("writes");
-        third.fsync(c, &wait_limit()).await.expect("syncs");
+        third.files().write(c, 0, b"mine", &wait_limit()).await.expect("writes");
+        third.files().fsync(c, &wait_limit()).await.expect("syncs");
     }
     held.send_replace(true);
     let short_limit = WaitLimit::within(Duration::from_millis(500));
@@ -148,7 +148,7 @@ async fn a_nonblocking_lock_obeys_the_normal_timeout() {
         .expect("its time is over");
     held.send_replace(false);
     let p = wait_limit();
-    let locked = tokio::time::timeout(TIMEOUT, one.lock(a, lock_call(1, Flock), Exclusive, true, &p)).await;
+    let locked = tokio::time::timeout(TIMEOUT, one.files().lock(a, lock_call(1, Flock), Exclusive, true, &p)).await;
     locked.expect("who has given up does not have it").expect("locks");
 }
 
@@ -156,27 +156,27 @@ async fn a_nonblocking_lock_obeys_the_normal_timeout() {
 async fn an_interrupted_unlock_still_follows_earlier_writes() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
-    one.lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
+    one.files().lock(a, lock_call(1, Process), Exclusive, true, &wait_limit()).await.expect("locks");
     // A third mount gets the content's delegation and returns it late, so the server queues the write.
     let (third, held) = cluster.fs_held(Topic::Requests).await;
-    let ino = third.lookup(third.root(), b"f", &wait_limit()).await.expect("looks").ino;
-    let c = third.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let ino = third.names().lookup(ROOT, b"f", &wait_limit()).await.expect("looks").ino;
+    let c = third.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     for _ in 0..15 {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        third.write(c, 0, b"old", &wait_limit()).await.expect("writes");
-        third.fsync(c, &wait_limit()).await.expect("syncs");
+        third.files().write(c, 0, b"old", &wait_limit()).await.expect("writes");
+        third.files().fsync(c, &wait_limit()).await.expect("syncs");
     }
     held.send_replace(true);
-    one.write(a, 0, b"new", &wait_limit()).await.expect("writes");
+    one.files().write(a, 0, b"new", &wait_limit()).await.expect("writes");
     let short_limit = wait_limit().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(100)))));
-    assert!(one.unlock(a, lock_call(1, Process), &short_limit).await.is_err(), "the write is not answered");
+    assert!(one.files().unlock(a, lock_call(1, Process), &short_limit).await.is_err(), "the write is not answered");
     for _ in 0..5 {
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!try_lock(&two, b, lock_call(2, Process)).await, "the write is still to come");
     }
     held.send_replace(false);
-    two.lock(b, lock_call(2, Process), Exclusive, true, &wait_limit()).await.expect("gets it");
-    assert_eq!(two.read(b, 0, 3, &wait_limit()).await.expect("reads")[..], b"new"[..]);
+    two.files().lock(b, lock_call(2, Process), Exclusive, true, &wait_limit()).await.expect("gets it");
+    assert_eq!(two.files().read(b, 0, 3, &wait_limit()).await.expect("reads")[..], b"new"[..]);
 }
 
 /// Another mount that wants the lock waits only a limited time for locally completed changes.
@@ -186,9 +186,9 @@ async fn a_lock_behind_a_large_backlog_does_not_complete_locally() {
     let (fs, held) = cluster.fs_slow_and_held(RECORD_DELAY).await;
     let (_, handle) = make(&fs, "locked", CreateHow::default()).await;
     unpack(&fs, &held, 100).await;
-    let before = fs.dirty_bytes();
+    let before = fs.flusher().dirty_bytes();
     assert!(try_lock(&fs, handle, lock_call(1, Flock)).await);
-    let left = fs.dirty_bytes();
+    let left = fs.flusher().dirty_bytes();
     assert!(before > 1 << 20 && left < 1 << 20, "{before} bytes went before it, {left} are left");
 }
 
@@ -200,14 +200,14 @@ async fn a_lock_taken_right_after_another_owners_close_is_kept() {
     for round in 0..200 {
         assert!(try_lock(&fs, handle, lock_call(round, Flock)).await);
         // If the server rejected the locally granted lock, the read after this drain would fail.
-        fs.client().drain(TIMEOUT).await;
-        fs.read(handle, 0, 1, &wait_limit()).await.expect("still has its lock");
-        fs.release(handle).expect("is open");
-        handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+        fs.client().durability().drain(TIMEOUT).await;
+        fs.files().read(handle, 0, 1, &wait_limit()).await.expect("still has its lock");
+        fs.files().release(handle).expect("is open");
+        handle = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     }
     assert!(try_lock(&fs, handle, lock_call(200, Flock)).await);
     let other = cluster.fs().await;
-    let theirs = other.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let theirs = other.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     assert!(!try_lock(&other, theirs, lock_call(1, Flock)).await);
 }
 
@@ -215,7 +215,7 @@ async fn a_lock_taken_right_after_another_owners_close_is_kept() {
 async fn an_interrupted_lock_request_is_cancelled() {
     let cluster = TestCluster::in_memory().await;
     let ((one, a), (two, b)) = two_mounts(&cluster).await;
-    one.lock(a, lock_call(1, Flock), Exclusive, true, &wait_limit()).await.expect("locks");
+    one.files().lock(a, lock_call(1, Flock), Exclusive, true, &wait_limit()).await.expect("locks");
     let short_limit = wait_limit().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(200)))));
     assert_lock_is_abandoned(&two, b, true, short_limit).await;
     // The next call on the file waits until that request has ended, which only a cancel can do while the other has the lock.
@@ -224,7 +224,7 @@ async fn an_interrupted_lock_request_is_cancelled() {
             .await
             .expect("the server has cancelled it")
     );
-    one.unlock(a, lock_call(1, Flock), &wait_limit()).await.expect("gives it up");
+    one.files().unlock(a, lock_call(1, Flock), &wait_limit()).await.expect("gives it up");
     assert!(try_lock(&one, a, lock_call(3, Flock)).await);
     assert!(!try_lock(&two, b, lock_call(2, Flock)).await);
 }
@@ -235,29 +235,29 @@ async fn cancelling_one_threads_lock_request_keeps_another_threads_lock() {
     let cluster = TestCluster::in_memory().await;
     let (one, (two, held), p) = (cluster.fs().await, cluster.fs_held(Topic::Requests).await, &wait_limit());
     let (ino, a) = make(&one, "f", CreateHow::default()).await;
-    let b = two.open(ino, false, p).await.expect("opens").handle;
+    let b = two.files().open(ino, false, p).await.expect("opens").handle;
     let after = |ms| tokio::time::sleep(Duration::from_millis(ms));
     for _ in 0..5 {
-        one.lock(a, lock_call(1, Process), Exclusive, true, p).await.expect("locks");
+        one.files().lock(a, lock_call(1, Process), Exclusive, true, p).await.expect("locks");
         let short_limit = wait_limit().or(Arc::new(move || Box::pin(after(200))));
         let interrupted = async {
-            two.lock(b, lock_call(2, Process), Exclusive, true, &short_limit).await.expect_err("gives up");
-            one.unlock(a, lock_call(1, Process), p).await.expect("gives it up");
+            two.files().lock(b, lock_call(2, Process), Exclusive, true, &short_limit).await.expect_err("gives up");
+            one.files().unlock(a, lock_call(1, Process), p).await.expect("gives it up");
             after(100).await;
             held.send_replace(false);
         };
         let other = async {
             after(50).await;
-            two.lock(b, lock_call(2, Process), Exclusive, true, p).await.expect("locks");
+            two.files().lock(b, lock_call(2, Process), Exclusive, true, p).await.expect("locks");
         };
         let hold = async {
             after(100).await;
             held.send_replace(true);
         };
         tokio::join!(interrupted, other, hold);
-        two.client().drain(TIMEOUT).await;
+        two.client().durability().drain(TIMEOUT).await;
         assert!(!try_lock(&one, a, lock_call(1, Process)).await);
-        two.unlock(b, lock_call(2, Process), p).await.expect("gives it up");
+        two.files().unlock(b, lock_call(2, Process), p).await.expect("gives it up");
     }
 }
 
@@ -269,15 +269,15 @@ async fn flush_releases_posix_locks_and_release_ends_ofd_locks() {
     let rest = LockRange { start: 10, end: LockRange::LAST };
     let (process, open_file) = (LockCall { range: rest, ..lock_call(1, Process) }, LockCall { owner: 1, ..half });
     for call in [process, LockCall { kind: Some(OpenFile), ..open_file }] {
-        one.lock(a, call, Exclusive, true, &wait_limit()).await.expect("locks");
+        one.files().lock(a, call, Exclusive, true, &wait_limit()).await.expect("locks");
     }
     assert!(!try_lock(&two, b, half).await);
-    one.write(a, 0, b"content", &wait_limit()).await.expect("writes");
-    one.flush_and_unlock(a, 1, &wait_limit(), &wait_limit()).await.expect("flushes");
+    one.files().write(a, 0, b"content", &wait_limit()).await.expect("writes");
+    one.files().flush_and_unlock(a, 1, &wait_limit(), &wait_limit()).await.expect("flushes");
     assert!(try_lock(&two, b, LockCall { range: rest, ..half }).await, "a process's goes with its close");
     assert!(!try_lock(&two, b, half).await, "an open file's goes with that");
-    one.release(a).expect("is open");
-    two.lock(b, half, Shared, true, &wait_limit()).await.expect("it is free soon");
-    assert_eq!(two.read(b, 0, 10, &wait_limit()).await.expect("reads")[..], b"content"[..]);
-    assert!(matches!(one.lock(a, half, Shared, true, &wait_limit()).await, Err(FsError::BadHandle(_))));
+    one.files().release(a).expect("is open");
+    two.files().lock(b, half, Shared, true, &wait_limit()).await.expect("it is free soon");
+    assert_eq!(two.files().read(b, 0, 10, &wait_limit()).await.expect("reads")[..], b"content"[..]);
+    assert!(matches!(one.files().lock(a, half, Shared, true, &wait_limit()).await, Err(FsError::BadHandle(_))));
 }

@@ -16,7 +16,8 @@ async fn cluster_with_quota(bytes: u64) -> TestCluster {
 
 pub async fn make(fs: &Fs, name: &str, append: bool) -> (u64, u64) {
     let how = CreateHow { append, ..CreateHow::default() };
-    let (stat, opened) = fs.create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
+    let (stat, opened) =
+        fs.files().create(CALLER, ROOT, name.as_bytes(), 0o644, how, &wait_limit()).await.expect("makes");
     (stat.ino, opened.handle)
 }
 
@@ -24,7 +25,7 @@ pub async fn make(fs: &Fs, name: &str, append: bool) -> (u64, u64) {
 pub async fn write(fs: &Fs, handle: u64, offset: u64, data: &[u8]) -> (usize, Option<FsError>) {
     let mut done = 0;
     while done < data.len() {
-        match fs.write(handle, offset + done as u64, &data[done..], &wait_limit()).await {
+        match fs.files().write(handle, offset + done as u64, &data[done..], &wait_limit()).await {
             Ok(written) => done += written as usize,
             Err(error) => return (done, Some(error)),
         }
@@ -37,12 +38,12 @@ fn is_quota(error: Option<FsError>) -> bool {
 }
 
 pub async fn close(fs: &Fs, handle: u64) {
-    fs.flush(handle, &wait_limit()).await.expect("nothing that was written is refused later");
-    fs.release(handle).expect("closes");
+    fs.files().flush(handle, &wait_limit()).await.expect("nothing that was written is refused later");
+    fs.files().release(handle).expect("closes");
 }
 
 async fn statfs(fs: &Fs) -> Statfs {
-    fs.statfs(&wait_limit()).await.expect("tells")
+    fs.usage().statfs(&wait_limit()).await.expect("tells")
 }
 
 #[kfs_macros::simulated_test]
@@ -58,7 +59,7 @@ async fn the_write_that_exceeds_the_quota_gets_the_error() {
     assert_eq!((usage.bytes_total, usage.bytes_used), (3_000_000, 3_000_000));
 
     // A removal frees quota for the next write.
-    fs.unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
+    fs.names().unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
     assert_eq!(statfs(&fs).await.bytes_used, 0);
     let (_, handle) = make(&fs, "b", true).await;
     assert_eq!(write(&fs, handle, 0, &vec![2; 2_999_999]).await.0, 2_999_999);
@@ -75,13 +76,13 @@ async fn a_full_namespace_can_be_written_over() {
     assert_eq!(write(&fs, handle, 0, &vec![1; 150_000]).await.0, 150_000);
     assert_eq!(write(&fs, handle, 200_000, &vec![1; 50_000]).await.0, 50_000);
     close(&fs, handle).await;
-    let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let handle = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
     assert_eq!(write(&fs, handle, 10, &vec![2; 140_000]).await.0, 140_000);
     assert!(is_quota(write(&fs, handle, 150_000, &[2; 10]).await.1), "a hole has nothing to write over");
     assert!(is_quota(write(&fs, handle, 250_000, b"x").await.1));
     close(&fs, handle).await;
-    let read = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
-    let content = fs.read(read, 0, 300_000, &wait_limit()).await.expect("reads");
+    let read = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
+    let content = fs.files().read(read, 0, 300_000, &wait_limit()).await.expect("reads");
     let expected = [vec![1; 10], vec![2; 140_000], vec![1; 9_990], vec![0; 50_000], vec![1; 50_000]].concat();
     assert!(content == expected, "{} bytes", content.len());
     assert_eq!(statfs(&fs).await.bytes_used, 200_000);
@@ -101,7 +102,7 @@ async fn two_mounts_fill_a_namespace_to_the_last_byte() {
     close(&other, b).await;
     assert_eq!(statfs(&one).await.bytes_used, 1 << 20);
     // A removal on one mount frees quota for the other, although the file was open just before.
-    other.unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
+    other.names().unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
     let (_, c) = make(&one, "c", false).await;
     assert_eq!(write(&one, c, 0, &vec![3; 100_000]).await.0, 100_000);
     close(&one, c).await;
@@ -114,7 +115,7 @@ async fn a_new_quota_keeps_earlier_writes_and_fails_the_next() {
     let (_, handle) = make(&fs, "a", false).await;
     assert_eq!(write(&fs, handle, 0, &vec![1; 300_000]).await.0, 300_000);
     cluster.quota(Quota { bytes: Some(100_000), inodes: None }).await;
-    while !fs.client().is_limited(Resource::Bytes) {
+    while !fs.client().quota().is_limited(Resource::Bytes) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(is_quota(write(&fs, handle, 300_000, b"x").await.1));
@@ -136,7 +137,10 @@ async fn writes_without_a_reservation_leak_no_tasks_in_an_outage() {
     let before = alive();
     for _ in 0..100 {
         let short_limit = WaitLimit::within(Duration::from_millis(5));
-        assert!(fs.write(handle, 0, &[1; 900_000], &short_limit).await.is_err(), "nobody says that there is room");
+        assert!(
+            fs.files().write(handle, 0, &[1; 900_000], &short_limit).await.is_err(),
+            "nobody says that there is room"
+        );
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert!(alive() < before + 20, "{} tasks, {before} before", alive());
@@ -147,13 +151,13 @@ async fn the_inode_quota_is_enforced_at_creation() {
     let cluster = TestCluster::in_memory().await;
     cluster.quota(Quota { bytes: None, inodes: Some(2) }).await;
     let fs = cluster.fs().await;
-    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("the second inode");
-    assert!(is_quota(fs.mkdir(CALLER, dir.ino, b"e", 0o755, &wait_limit()).await.err()));
-    assert!(is_quota(fs.symlink(CALLER, ROOT, b"l", b"d", &wait_limit()).await.err()));
+    let dir = fs.names().mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("the second inode");
+    assert!(is_quota(fs.names().mkdir(CALLER, dir.ino, b"e", 0o755, &wait_limit()).await.err()));
+    assert!(is_quota(fs.names().symlink(CALLER, ROOT, b"l", b"d", &wait_limit()).await.err()));
     let usage = statfs(&fs).await;
     assert_eq!((usage.inodes_total, usage.inodes_used), (2, 2));
-    fs.rmdir(ROOT, b"d", &wait_limit()).await.expect("removes");
-    fs.symlink(CALLER, ROOT, b"l", b"d", &wait_limit()).await.expect("there is room again");
+    fs.names().rmdir(ROOT, b"d", &wait_limit()).await.expect("removes");
+    fs.names().symlink(CALLER, ROOT, b"l", b"d", &wait_limit()).await.expect("there is room again");
 }
 
 /// Under a delegation, only an occasional create waits for a new reservation.
@@ -162,11 +166,11 @@ async fn creates_complete_locally_under_an_inode_quota() {
     let cluster = TestCluster::in_memory().await;
     cluster.quota(Quota { bytes: None, inodes: Some(100_000) }).await;
     let fs = cluster.fs().await;
-    let dir = fs.mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("makes");
+    let dir = fs.names().mkdir(CALLER, ROOT, b"d", 0o755, &wait_limit()).await.expect("makes");
     let before = fs.client().status().counters.waits;
     for number in 0..200 {
         let name = format!("{number}");
-        fs.symlink(CALLER, dir.ino, name.as_bytes(), b"there", &wait_limit()).await.expect("makes");
+        fs.names().symlink(CALLER, dir.ino, name.as_bytes(), b"there", &wait_limit()).await.expect("makes");
     }
     let waits = fs.client().status().counters.waits - before;
     assert!(waits <= 12, "twice as many are reserved each time: {waits}");
@@ -178,12 +182,12 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     let cluster = TestCluster::in_memory().await;
     cluster.quota(Quota { bytes: None, inodes: Some(100) }).await;
     let (one, other) = (cluster.fs().await, cluster.fs().await);
-    let a = one.mkdir(CALLER, ROOT, b"a", 0o755, &wait_limit()).await.expect("makes");
-    let b = other.mkdir(CALLER, ROOT, b"b", 0o755, &wait_limit()).await.expect("makes");
+    let a = one.names().mkdir(CALLER, ROOT, b"a", 0o755, &wait_limit()).await.expect("makes");
+    let b = other.names().mkdir(CALLER, ROOT, b"b", 0o755, &wait_limit()).await.expect("makes");
     let fill = async |fs: &Fs, dir: u64| {
         let mut made = 0;
         loop {
-            match fs.mkdir(CALLER, dir, format!("{made}").as_bytes(), 0o755, &wait_limit()).await {
+            match fs.names().mkdir(CALLER, dir, format!("{made}").as_bytes(), 0o755, &wait_limit()).await {
                 Ok(_) => made += 1,
                 Err(error) => return (made, is_quota(Some(error))),
             }
@@ -193,12 +197,12 @@ async fn two_mounts_fill_the_inode_quota_without_losing_acknowledged_creates() {
     assert!(one_hit_quota && other_hit_quota);
     assert_eq!(by_one + by_other, 97, "one made {by_one}, the other {by_other}");
     // An inode that one mount frees is available to the other.
-    one.rmdir(a.ino, b"0", &wait_limit()).await.expect("removes");
+    one.names().rmdir(a.ino, b"0", &wait_limit()).await.expect("removes");
     assert_eq!(statfs(&one).await.inodes_used, 99);
-    other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect("there is room again");
-    let exists = other.mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect_err("is there");
+    other.names().mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect("there is room again");
+    let exists = other.names().mkdir(CALLER, b.ino, b"last", 0o755, &wait_limit()).await.expect_err("is there");
     assert_eq!(exists.errno(), libc::EEXIST, "what is there needs no room");
-    other.sync_all(Duration::from_secs(60)).await.expect("is acknowledged");
+    other.flusher().sync_all(Duration::from_secs(60)).await.expect("is acknowledged");
     assert_eq!(statfs(&one).await.inodes_used, 100);
     let third = cluster.fs().await;
     let (a, b) = (all_names(&third, a.ino).await.len(), all_names(&third, b.ino).await.len());
@@ -217,7 +221,7 @@ async fn a_write_beyond_the_quota_overwrites_existing_data_in_one_step() {
     }
     // The first write stops at a hole, and the second at the end of the file.
     for offset in [0, 20_000] {
-        assert_eq!(fs.write(handle, offset, &[2; 8000], &wait_limit()).await.expect("writes"), 5000);
+        assert_eq!(fs.files().write(handle, offset, &[2; 8000], &wait_limit()).await.expect("writes"), 5000);
     }
     let (done, error) = write(&fs, handle, 0, &[3; 8000]).await;
     assert!(done == 5014 && is_quota(error), "{done}");
@@ -232,12 +236,13 @@ async fn a_file_opened_or_truncated_just_after_removal_is_eventually_freed() {
     for opens in [true, false] {
         let (ino, handle) = make(&one, "a", false).await;
         assert_eq!(write(&one, handle, 0, &[1; 5000]).await.0, 5000);
-        one.unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
-        assert!(late.lookup(ROOT, b"a", &wait_limit()).await.is_err());
+        one.names().unlink(ROOT, b"a", &wait_limit()).await.expect("removes");
+        assert!(late.names().lookup(ROOT, b"a", &wait_limit()).await.is_err());
         if opens {
-            close(&late, late.open(ino, false, &wait_limit()).await.expect("opens").handle).await;
+            close(&late, late.files().open(ino, false, &wait_limit()).await.expect("opens").handle).await;
         } else {
-            late.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, &wait_limit())
+            late.attributes()
+                .setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, &wait_limit())
                 .await
                 .expect("truncates");
         }
@@ -261,9 +266,9 @@ async fn setxattr_itself_reports_the_quota() {
         // The write leaves a reservation, with which the attribute can complete locally.
         assert_eq!(write(&fs, handle, 0, &[1; 1000]).await.0, 1000);
         close(&fs, handle).await;
-        if let Err(error) = fs.setxattr(ino, b"user.a", &[2; 3000], XattrHow::Set, &wait_limit()).await {
+        if let Err(error) = fs.attributes().setxattr(ino, b"user.a", &[2; 3000], XattrHow::Set, &wait_limit()).await {
             assert!(is_quota(Some(error)));
-            assert!(fs.getxattr(ino, b"user.a", &wait_limit()).await.is_err());
+            assert!(fs.attributes().getxattr(ino, b"user.a", &wait_limit()).await.is_err());
             break;
         }
         stored += 1;

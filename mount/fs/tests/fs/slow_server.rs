@@ -19,11 +19,11 @@ fn short_wait() -> WaitLimit {
 async fn store(fs: &Fs, name: &str, mib: usize) -> u64 {
     let ((ino, handle), content) = (make(fs, name, CreateHow::default()).await, bytes(1, MIB));
     for offset in (0..mib * MIB).step_by(MIB) {
-        fs.write(handle, offset as u64, &content, &short_wait()).await.expect("writes");
+        fs.files().write(handle, offset as u64, &content, &short_wait()).await.expect("writes");
     }
-    fs.fsync(handle, &short_wait()).await.expect("syncs");
-    fs.flush(handle, &short_wait()).await.expect("closes");
-    fs.release(handle).expect("closes");
+    fs.files().fsync(handle, &short_wait()).await.expect("syncs");
+    fs.files().flush(handle, &short_wait()).await.expect("closes");
+    fs.files().release(handle).expect("closes");
     ino
 }
 
@@ -32,8 +32,8 @@ async fn a_read_outlasts_its_timeout_while_the_server_advances() {
     let cluster = TestCluster::with_slow_ingest(CHUNK_DELAY).await;
     let (writer, reader) = (cluster.fs().await, cluster.fs().await);
     let ino = store(&writer, "file", 12).await;
-    let handle = reader.open(ino, false, &short_wait()).await.expect("opens").handle;
-    let end = reader.read(handle, 12 * MIB as u64 - 1000, 1000, &short_wait()).await.expect("reads");
+    let handle = reader.files().open(ino, false, &short_wait()).await.expect("opens").handle;
+    let end = reader.files().read(handle, 12 * MIB as u64 - 1000, 1000, &short_wait()).await.expect("reads");
     assert!(end == bytes(1, MIB)[MIB - 1000..]);
     assert!(cluster.bytes_in(Topic::Requests) < MIB, "the writer has sent chunks again");
 }

@@ -2,14 +2,17 @@
 
 use super::original::Original;
 use super::views::{State, View};
-use chrono::{DateTime, Local, NaiveDate};
-use kfs_client::WaitLimit;
+use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use kfs_base::bytes_lru::BytesLru;
+use kfs_base::mutex::lock;
+use kfs_client::reply::ReplyType;
+use kfs_client::{Client, WaitLimit};
 use kfs_engines::history::when::{Moment, is_recent, part_name};
 use kfs_fs::Fs;
 use kfs_fs::error::FsError;
-use proto::bytes_lru::BytesLru;
-use proto::message::{Extension, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, When};
-use proto::mutex::lock;
+use proto::message::{Extension, HistoryRequest, HistoryUsage, Mark, MarkId, Refusal, Snapshot, When};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -43,7 +46,7 @@ pub struct Sources<'a> {
     pub live: &'a Fs,
     pub original: Option<Original>,
     /// Whether the past includes the shares below the directory.
-    pub has_share_dirs: bool,
+    pub has_folders: bool,
 }
 
 impl Names {
@@ -62,16 +65,12 @@ impl Names {
                 return Ok(state);
             }
             let holder = original.map_or(fs, |original| &original.home);
-            let Some(mark) = find_mark(holder, name, &when, timeout).await? else { continue };
+            let Some(mark) = find_mark(holder.client(), name, &when, timeout).await? else { continue };
             let root = match original {
                 Some(original) => original.find_dir(fs, live_dir, mark, timeout).await?,
                 None => fs.clone().at(mark, timeout).find_dir(live_dir).await?.ino,
             };
-            let in_shares = sources.has_share_dirs.then(|| match when {
-                When::Snapshot(name) => When::Snapshot(sources.part_name(&name)),
-                When::Time(_) | When::Now => when,
-                _ => When::Time(mark.time),
-            });
+            let in_shares = sources.has_folders.then(|| in_share(fs.client(), &when, mark));
             let state = State { name: name.to_owned(), mark, root, in_shares };
             if can_hold {
                 lock(&self.0).insert(
@@ -110,10 +109,10 @@ impl Names {
 impl Sources<'_> {
     /// The names in `.kfs-history`: snapshots and days. The directory may be missing from some of them.
     pub async fn list(&self, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
-        let mut names = list(self.live, timeout).await?;
+        let mut names = list(self.live.client(), timeout).await?;
         if let Some(original) = &self.original {
-            let mut earlier = list(&original.home, timeout).await?;
-            earlier.retain(|name| !names.contains(&self.part_name(name)));
+            let mut earlier = list(original.home.client(), timeout).await?;
+            earlier.retain(|name| !names.contains(&own_part(self.live.client(), name)));
             names.append(&mut earlier);
         }
         Ok(names)
@@ -129,48 +128,67 @@ impl Sources<'_> {
         }
         readings
     }
+}
 
-    fn part_name(&self, snapshot: &str) -> String {
-        part_name(&self.live.client().home().own_key().name, snapshot)
+/// Makes a share's client show the same moment as a mount of the past, for which `at` has selected `home_mark`.
+pub async fn pin_share(share: &Client, at: &Moment, home_mark: Mark) -> Result<(), FsError> {
+    let timeout = share.patience().bounded(share.timeout());
+    for when in at.readings() {
+        // Without its name, `now` remains the time of the mount.
+        if let Some(mark) = find_mark(share, "", &in_share(share, when, home_mark), &timeout).await? {
+            share.requests().pin(mark);
+            return Ok(());
+        }
+    }
+    Err(FsError::refused(Refusal::Stale))
+}
+
+/// What selects the same state in the user's shares, if `when` has selected `home_mark` in the home.
+fn in_share(client: &Client, when: &When, home_mark: Mark) -> When {
+    match when {
+        When::Snapshot(name) => When::Snapshot(own_part(client, name)),
+        When::Time(_) | When::Now => when.clone(),
+        _ => When::Time(home_mark.time),
     }
 }
 
+fn own_part(client: &Client, snapshot: &str) -> String {
+    part_name(&client.home().account().own_key().name, snapshot)
+}
+
 /// Resolves `when`, one interpretation of `name`, to a mark.
-pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &WaitLimit) -> Result<Option<Mark>, FsError> {
+pub async fn find_mark(client: &Client, name: &str, when: &When, timeout: &WaitLimit) -> Result<Option<Mark>, FsError> {
     let selector = Moment::from(name.to_owned()).selector(when);
     if is_recent(when) {
-        fs.call_extended(Extension::CARRIER, Extension::Barrier, timeout).await?;
+        client.requests().call(Extension::Barrier, timeout).await?;
     }
-    match request(fs, HistoryRequest::Resolve(selector), timeout).await {
-        Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
+    match request::<Mark>(client, HistoryRequest::Resolve(selector), timeout).await {
+        Ok(mark) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
         Err(error) if !error.is(Refusal::NotFound) => Err(error),
         _ => Ok(None),
     }
 }
 
-async fn list(fs: &Fs, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
-    let replies =
-        tokio::try_join!(request(fs, HistoryRequest::Snapshots, timeout), request(fs, HistoryRequest::Usage, timeout))?;
-    let (HistoryResponse::Snapshots(snapshots), HistoryResponse::Usage(usage)) = replies else {
-        return Err(FsError::WrongAnswer { op: "history" });
-    };
-    let oldest = DateTime::from_timestamp(usage.oldest.secs, 0).unwrap_or_default().with_timezone(&Local);
+async fn list(client: &Client, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
+    let (snapshots, usage): (Vec<Snapshot>, HistoryUsage) = tokio::try_join!(
+        request(client, HistoryRequest::Snapshots, timeout),
+        request(client, HistoryRequest::Usage, timeout)
+    )?;
+    let date = |time: Timestamp| TimeZone::system().to_datetime(time).date();
+    let oldest = Timestamp::from_second(usage.oldest.secs).unwrap_or_default();
     let snapshots =
         snapshots.into_iter().map(|snapshot| snapshot.name).filter(|name| !name.starts_with(INTERNAL_PREFIX));
-    Ok(snapshots.chain(days(oldest.date_naive(), Local::now().date_naive())).collect())
+    Ok(snapshots.chain(days(date(oldest), date(Timestamp::now()))).collect())
 }
 
 /// The dates to list, newest first. Omits `oldest`: a date stands for the start of its day, which history lacks.
-fn days(oldest: NaiveDate, today: NaiveDate) -> impl Iterator<Item = String> {
-    let back = std::iter::successors(Some(today), NaiveDate::pred_opt);
+fn days(oldest: Date, today: Date) -> impl Iterator<Item = String> {
+    let back = std::iter::successors(Some(today), |day| day.yesterday().ok());
     back.take_while(move |day| *day > oldest).take(MAX_DAYS).map(|day| day.to_string())
 }
 
-async fn request(fs: &Fs, request: HistoryRequest, timeout: &WaitLimit) -> Result<HistoryResponse, FsError> {
-    match Response::decode(&fs.call_extended(Extension::CARRIER, Extension::History(request), timeout).await?.payload) {
-        Some(Response::History(response)) => Ok(response),
-        _ => Err(FsError::WrongAnswer { op: "history" }),
-    }
+async fn request<T: ReplyType>(client: &Client, request: HistoryRequest, timeout: &WaitLimit) -> Result<T, FsError> {
+    Ok(client.requests().ask(Extension::History(request), timeout).await?)
 }
 
 #[cfg(test)]

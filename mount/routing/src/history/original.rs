@@ -35,6 +35,6 @@ impl Original {
         if unless_removed(hidden)?.is_some_and(|attr| attr.ino == folder.ino) || !past.was_in_mount(&folder).await? {
             return Err(missing());
         }
-        Ok(past.descend(folder, share.names_up_from(live_dir).ok_or_else(missing)?).await?.ino)
+        Ok(past.descend(folder, share.cached().names_up_from(live_dir).ok_or_else(missing)?).await?.ino)
     }
 }

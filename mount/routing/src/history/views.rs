@@ -47,6 +47,11 @@ impl View {
         let own = self.state.as_ref().map(|state| (state.root.namespace(), state.mark));
         self.share.as_ref().map(|share| (share.namespace, share.mark)).or(own)
     }
+
+    /// The version to show in the folders of this past tree, if it can have any.
+    pub fn when_in_shares(&self) -> Option<&When> {
+        self.state.as_ref()?.in_shares.as_ref().filter(|_| self.share.is_none())
+    }
 }
 
 impl std::hash::Hash for SharePart {
@@ -61,7 +66,7 @@ pub struct State {
     pub mark: Mark,
     /// The view's top directory. It is in the home if the state is from before the folder was shared.
     pub root: Ino,
-    /// Selects the same state in the shares below, if the mount shows them as directories.
+    /// Selects the same state in the shares below, if there can be any.
     pub in_shares: Option<When>,
 }
 

@@ -3,8 +3,8 @@
 use super::LARGE_FILE_BYTES;
 use crate::meta::CachedEntry;
 use foldhash::HashMap;
+use kfs_base::bytes_lru::BytesLru;
 use proto::Ino;
-use proto::bytes_lru::BytesLru;
 use proto::message::FileKind;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};

@@ -3,14 +3,14 @@
 //! A link changes its source's attributes, but files that another mount has just used come with a shared lease only.
 //! A failure here only costs speed: the link goes to the server.
 
-use super::{Meta, covering_lease};
+use super::Bursts;
 use crate::error::FsError;
 use futures_util::future::join_all;
-use kfs_client::WaitLimit;
+use kfs_base::mutex::lock;
+use kfs_client::{Request, WaitLimit};
 use proto::Ino;
 use proto::clock::monotonic_ms;
-use proto::message::{Attr, Burst, Extension, FileKind, Lease, Op, View};
-use proto::mutex::lock;
+use proto::message::{Attr, Burst, Extension, FileKind, Lease, Op, View, covering_lease};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -60,16 +60,16 @@ impl LinkSeries {
     }
 }
 
-impl Meta {
+impl Bursts {
     /// Counts a link of `ino` into `dir`. In a series, acquires the delegation of the source and of the files around it.
     /// Fails only if the wait is cut short.
     pub async fn before_link(&self, ino: Ino, dir: Ino, timeout: &WaitLimit) -> Result<(), FsError> {
         let (client, leases) = (self.context.client(), self.context.leases());
-        if !self.has_bursts() || !client.may_answer() {
+        if !self.context.config().bursts || !client.requests().may_answer() {
             return Ok(());
         }
-        let limit = self.links.count(monotonic_ms(), client.trips().least_ms);
-        let Some(source) = self.cached_attr(ino).filter(|attr| attr.nlink > 0) else { return Ok(()) };
+        let limit = self.links.count(monotonic_ms(), client.health().trips().least_ms);
+        let Some(source) = self.meta.cached_attr(ino).filter(|attr| attr.nlink > 0) else { return Ok(()) };
         let lease = covering_lease(&source);
         if limit == 0 || leases.is_delegated(&lease) || !leases.is_delegated(&Lease::Dir(dir)) {
             return Ok(());
@@ -80,10 +80,12 @@ impl Meta {
             let end = (lease == Lease::Dir(ino)).then_some((Extension::CARRIER, Burst::Yield { dir: ino }));
             [(Op::View(View::Getattr { ino }), Burst::Acquire)].into_iter().chain(end)
         });
-        let replies = client.submit_all_modified(requests.map(|(op, step)| (op, Extension::Burst(step))).collect());
-        client.somebody_waits();
+        let replies = client.requests().submit_all(Vec::from_iter(
+            requests.map(|(op, step)| Request::new(op).with_modifier(Extension::Burst(step))),
+        ));
+        client.requests().somebody_waits();
         // The delegations extend leases that the mount holds, so the replies have nothing to cache.
-        drop(client.wait(tokio::time::timeout(MAX_WAIT, join_all(replies)), timeout).await?);
+        drop(client.requests().wait(tokio::time::timeout(MAX_WAIT, join_all(replies)), timeout).await?);
         if !leases.is_delegated(&lease) {
             self.links.back_off();
         }
@@ -93,9 +95,9 @@ impl Meta {
     /// Up to `limit` undelegated leases that cover `source` and the cached files nearest to it. The search ends below
     /// the directories that also contain `target`.
     fn shared_leases_around(&self, source: &Attr, target: Ino, limit: usize) -> BTreeSet<Lease> {
-        let ancestry = |dir| std::iter::successors(dir, |dir| self.parent(*dir)).take(MAX_DEPTH);
+        let ancestry = |dir| std::iter::successors(dir, |dir| self.meta.cache.parent(*dir)).take(MAX_DEPTH);
         let above_target = BTreeSet::from_iter(ancestry(Some(target)));
-        let mut tops = ancestry(self.dir_of(source))
+        let mut tops = ancestry(self.meta.dir_of(source))
             .enumerate()
             .map_while(|(height, dir)| (height == 0 || !above_target.contains(&dir)).then_some(dir));
         let mut found = BTreeSet::from([covering_lease(source)]);
@@ -106,7 +108,7 @@ impl Meta {
             if !searched.insert(dir) {
                 continue;
             }
-            let entries = self.cached_listing(dir, 0, left).unwrap_or_default();
+            let entries = self.meta.cached_listing(dir, 0, left).unwrap_or_default();
             left -= entries.len();
             for entry in entries {
                 if found.len() == limit {

@@ -58,10 +58,6 @@ impl Policy {
         (self.allowed_from_ms, self.current, self.streak) = (Some(from_ms), None, 0);
     }
 
-    pub fn is_enabled(&self) -> bool {
-        self.allowed_from_ms.is_some()
-    }
-
     pub fn creates(&self) -> u64 {
         self.creates
     }

@@ -1,10 +1,10 @@
 //! Reads and updates the metadata cache for a change that completes locally.
 
-use super::{CachedAttr, CachedMap, Content, Found, Inner, ListedRange, Xattrs, covering_lease};
+use super::{CachedAttr, CachedMap, Content, Found, Inner, ListedRange, Xattrs};
 use crate::context::ExtentMap;
 use crate::meta::pending::{Effect, Target};
 use kfs_client::Leases;
-use proto::message::{Attr, Cursor, FileKind, Lease};
+use proto::message::{Attr, Cursor, FileKind, Lease, covering_lease};
 use proto::{Ino, Name, Position};
 
 /// Exclusive access to the cache while one change is validated and applied.

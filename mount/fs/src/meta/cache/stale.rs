@@ -1,36 +1,26 @@
 //! Keeps and reads cached metadata regardless of leases, for use during an outage.
 
-use super::{CachedEntry, Found, Inner, LastNames, Xattrs};
-use crate::context::{NAMES_BYTES, Part};
+use super::{Cache, CachedEntry, Found, Inner, LastNames, Xattrs};
+use crate::context::Part;
+use crate::meta::LeaseSpan;
 use crate::meta::pending::Target;
-use crate::meta::{LeaseSpan, Meta};
-use proto::bytes_lru::BytesLru;
 use proto::message::Cursor;
 use proto::{Ino, Name, Position};
 use std::ops::Range;
 
-impl Meta {
-    pub fn enable_offline_reads(&self) {
-        self.context.enable_offline_reads();
-        let mut inner = self.cache.inner();
-        if !inner.keeps_stale() {
-            // A listing that is served from `dirs` would never reach `last_names`.
-            (inner.last_names, inner.dirs) = (Some(LastNames::new(NAMES_BYTES)), BytesLru::new(NAMES_BYTES));
-        }
-    }
-
+impl Cache {
     pub fn has_last_names(&self) -> bool {
-        self.cache.inner().last_names.as_ref().is_some_and(|names| !names.is_empty())
+        self.inner().last_names.as_ref().is_some_and(|names| !names.is_empty())
     }
 
     pub fn last_name(&self, dir: Ino, name: &Name) -> Option<Found> {
-        let target = self.cache.inner().last_target(dir, name)?;
+        let target = self.inner().last_target(dir, name)?;
         Some(target.map_or(Found::Absent, |(ino, _)| self.last_attr(ino).map_or(Found::Inode(ino), Found::Entry)))
     }
 
     /// Up to `limit` entries after a hash, without attributes, if the whole directory is cached.
     pub fn last_listing(&self, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
-        let mut inner = self.cache.inner();
+        let mut inner = self.inner();
         match &mut inner.last_names {
             Some(names) => names.entries(dir, after, limit),
             None => inner.dirs.get(&dir)?.entries(after, limit),
@@ -41,32 +31,39 @@ impl Meta {
         if !self.last_attr(ino)?.has_xattrs {
             return Some(Xattrs::default());
         }
-        self.cache.inner().xattrs.get(&ino).map(|(_, _, xattrs)| xattrs.clone())
+        self.inner().xattrs.get(&ino).map(|(_, _, xattrs)| xattrs.clone())
     }
 
-    /// A file's size and the extents of `from..to`. An extent map that is older than the attributes is not used.
-    pub fn last_content(&self, ino: Ino, from: u64, to: u64) -> Option<(u64, Vec<Part>)> {
+    /// A file's size and the extents of `from..to`. An extent map that is older than the attributes is not used,
+    /// nor one that `lacks_change`.
+    pub(in crate::meta) fn last_content(
+        &self,
+        ino: Ino,
+        from: u64,
+        to: u64,
+        lacks_change: impl FnOnce() -> bool,
+    ) -> Option<(u64, Vec<Part>)> {
         let attr = self.last_attr(ino)?;
         let to = to.min(attr.size);
         if from >= to {
             return Some((attr.size, Vec::new()));
         }
-        if self.last_extent_change(ino).is_some() {
+        if lacks_change() {
             return None;
         }
-        let mut inner = self.cache.inner();
+        let mut inner = self.inner();
         let known = inner.maps.get(&ino).filter(|known| (known.version, known.size) == (attr.version, attr.size))?;
         Some((attr.size, known.map.parts(from, to).ok()?))
     }
 
     /// From the first byte that the cached extent map lacks to the end of the file. Empty if the map is complete.
     pub(in crate::meta) fn unmapped(&self, ino: Ino) -> Option<Range<u64>> {
-        self.cache.inner().maps.peek(&ino).map(|known| known.map.known_to(0)..known.size)
+        self.inner().maps.peek(&ino).map(|known| known.map.known_to(0)..known.size)
     }
 
     /// The version of a file whose complete extent map is kept for offline reads.
     pub(in crate::meta) fn mapped_version(&self, ino: Ino) -> Option<Position> {
-        let inner = self.context.has_offline_reads().then(|| self.cache.inner())?;
+        let inner = self.offline_reads.then(|| self.inner())?;
         let known = inner.maps.peek(&ino)?;
         (known.map.known_to(0) >= known.size.max(1)).then_some(known.version)
     }
@@ -74,7 +71,7 @@ impl Meta {
     /// The latest version of a file's content that the cache has seen.
     pub(in crate::meta) fn newest_version(&self, ino: Ino) -> Option<Position> {
         let of_attr = self.last_attr(ino).map(|attr| attr.version);
-        self.cache.inner().maps.peek(&ino).map(|known| known.version).max(of_attr)
+        self.inner().maps.peek(&ino).map(|known| known.version).max(of_attr)
     }
 }
 

@@ -33,7 +33,7 @@ fn xattrs(value: &'static [u8]) -> Xattrs {
 
 impl Fixture {
     fn new() -> Fixture {
-        let setup = Fixture { cache: Cache::new(Default::default()), leases: Leases::default() };
+        let setup = Fixture { cache: Cache::new(Default::default(), false), leases: Leases::default() };
         let now_ms = proto::clock::monotonic_ms();
         setup.leases.extend(now_ms, now_ms, at(1));
         setup

@@ -1,12 +1,12 @@
 //! Applies replies to the metadata cache, without overwriting newer data or pending local changes.
 
-use super::{CachedAttr, CachedDir, CachedMap, Inner, ListedRange, MAP_BYTES, Xattrs, covering_lease, has_same_names};
+use super::{CachedAttr, CachedDir, CachedMap, Inner, ListedRange, MAP_BYTES, Xattrs, has_same_names};
 use crate::context::ExtentMap;
 use crate::meta::large::LargeDir;
 use crate::meta::lease_spans::LeaseSpan;
 use foldhash::HashMap;
 use kfs_client::Leases;
-use proto::message::{Attr, Cursor, FileKind, Lease, Listed, Listing, StoredExtent};
+use proto::message::{Attr, Cursor, FileKind, Lease, Listed, Listing, StoredExtent, covering_lease};
 use proto::{Ino, Name, Position, Time};
 
 /// Write access to the cache for one reply.

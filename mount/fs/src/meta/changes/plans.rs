@@ -3,12 +3,11 @@
 //! A method returns `None` if a delegation or a cached fact is missing; the caller then asks the server.
 //! `written` is the time of the last unacknowledged write to the affected file.
 
-use super::Meta;
-use super::cache::{Found, LocalChange};
-use super::local::{ExtentChange, ExtentChangeKind, OnRefused, Plan};
-use super::pending::Effect;
+use super::{Changes, ExtentChange, ExtentChangeKind, OnRefused, Plan};
 use crate::context::Part;
 use crate::error::FsError;
+use crate::meta::cache::{Found, LocalChange};
+use crate::meta::pending::Effect;
 use bytes::Bytes;
 use kfs_client::{CallError, Client, Reservation};
 use proto::chunk::SealedValue;
@@ -33,7 +32,10 @@ impl InodeReservation {
     /// reserved.
     pub fn try_reserve(&mut self, client: &Client) -> bool {
         if !matches!(self, InodeReservation::Found(_)) {
-            *self = client.take_room(Resource::Inodes, 1).map_or(InodeReservation::Missing, InodeReservation::Found);
+            *self = client
+                .quota()
+                .take_room(Resource::Inodes, 1)
+                .map_or(InodeReservation::Missing, InodeReservation::Found);
         }
         matches!(self, InodeReservation::Found(_))
     }
@@ -60,7 +62,7 @@ impl LastWrite {
     }
 }
 
-impl Meta {
+impl Changes {
     /// Creates an inode. Uses `reservation`, and tries to fill it if it is empty.
     pub fn create_locally(
         self: &Arc<Self>,
@@ -78,7 +80,7 @@ impl Meta {
             if !reservation.try_reserve(self.context.client()) {
                 return None;
             }
-            let ino = self.context.client().take_ino()?;
+            let ino = self.context.client().spares().take_ino()?;
             let new = NewInode { ino: Some(ino), reserved: true, ..new.clone() };
             let attr = Attr::made(ino, &parent, &new, time, Position::default());
             let is_dir = attr.kind == FileKind::Dir;
@@ -131,6 +133,8 @@ impl Meta {
             local.dir(dir)?;
             let attr = match local.lookup(dir, name)? {
                 Found::Absent => return Some(Err(Refusal::NotFound)),
+                // Only the server knows whether the share has members by now.
+                Found::Entry(attr) if attr.folder_of().is_some() => return None,
                 Found::Entry(attr) => attr,
                 Found::Inode(_) => return planted(Bug::RemovedNotFound).then_some(Err(Refusal::NotFound)),
             };
@@ -334,7 +338,8 @@ impl Meta {
                 return Some(Err(Refusal::NoSpace));
             }
             // The server releases this part of the reservation with the session's next `Reserve`.
-            let reservation = self.context.client().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
+            let reservation =
+                self.context.client().quota().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
             let capability = (name == Rights::CAPABILITY).then_some(value.is_some());
             let effect = Effect::Xattrs { has_xattrs: !xattrs.is_empty(), capability, time };
             local.put_xattrs(&attr, Arc::new(xattrs));

@@ -3,11 +3,11 @@
 //! A file is finished once it has no writable handle and the server has acknowledged all its writes. One background
 //! report covers all files, so no call waits for it.
 
-use super::Writer;
+use super::OpenFiles;
+use kfs_base::mutex::lock;
 use kfs_client::Submitted;
 use proto::Position;
-use proto::message::{FeedRequest, FeedResponse, Refusal, Response};
-use proto::mutex::lock;
+use proto::message::{FeedRequest, FeedResponse, Response};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -16,8 +16,6 @@ use tokio::sync::mpsc;
 const DELAY: Duration = Duration::from_millis(50);
 /// The pause after a report when no change feed needs it.
 const NO_FEED_PAUSE: Duration = Duration::from_secs(2);
-/// The pause after servers were too old for a close report. They may have been upgraded by its end.
-const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Closes {
@@ -33,17 +31,13 @@ pub struct PathWrite<'a> {
     seen: Position,
 }
 
-impl Writer {
+impl OpenFiles {
     /// Starts reporting closed files to the change feed. The first report tells the server to expect more.
-    pub fn enable_close_reports(self: &Arc<Self>) {
+    pub fn start_close_reports(self: &Arc<Self>) {
         let (sender, due) = mpsc::channel(1);
-        if self.context.client().pinned().is_none() && self.closes.due.set(sender).is_ok() {
+        if self.closes.due.set(sender).is_ok() {
             self.context.runtime().spawn(keep_reporting(Arc::downgrade(self), self.report(), due));
         }
-    }
-
-    pub fn has_close_reports(&self) -> bool {
-        self.closes.due.get().is_some()
     }
 
     /// Keeps close reports from covering a create or truncation until the guard is dropped.
@@ -58,16 +52,16 @@ impl Writer {
     fn report(&self) -> Submitted {
         let latest = self.seen();
         let seen = lock(&self.closes.calls).iter().copied().fold(latest, Position::min);
-        let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
+        let writing = self.all().into_iter().filter(|file| file.state().is_unfinished);
         let mut files = Vec::from_iter(writing.map(|file| file.ino));
         // If the list is full, the server treats no file with a higher inode number as closed.
         files.sort_unstable();
         files.truncate(FeedRequest::MAX_FILES);
-        self.context.client().report_writing(files, seen)
+        self.context.client().handles().report_writing(files, seen)
     }
 
     fn seen(&self) -> Position {
-        self.context.client().known().seen.unwrap_or_default()
+        self.context.client().requests().known().seen.unwrap_or_default()
     }
 }
 
@@ -88,13 +82,12 @@ impl Drop for PathWrite<'_> {
     }
 }
 
-/// Keeps at most one report in flight, and ends with the writer.
-async fn keep_reporting(writer: Weak<Writer>, mut report: Submitted, mut due: mpsc::Receiver<()>) {
+/// Keeps at most one report in flight, and ends with the table.
+async fn keep_reporting(files: Weak<OpenFiles>, mut report: Submitted, mut due: mpsc::Receiver<()>) {
     loop {
         let (repeats, pause) = match report.await.map(|reply| Response::decode(&reply.payload)) {
             Ok(Some(Response::Feed(FeedResponse::Closed { has_more, has_feed: true }))) => (has_more, Duration::ZERO),
             Ok(_) => (false, NO_FEED_PAUSE),
-            Err(error) if error.refusal() == Some(Refusal::NotUnderstood) => (false, UNSUPPORTED_PAUSE),
             Err(error) => (error.refusal().is_none(), NO_FEED_PAUSE),
         };
         tokio::time::sleep(pause).await;
@@ -103,7 +96,7 @@ async fn keep_reporting(writer: Weak<Writer>, mut report: Submitted, mut due: mp
         }
         tokio::time::sleep(DELAY).await;
         let _ = due.try_recv();
-        let Some(writer) = writer.upgrade() else { return };
-        report = writer.report();
+        let Some(files) = files.upgrade() else { return };
+        report = files.report();
     }
 }

@@ -3,10 +3,10 @@
 //! Buffered writers such as stdio drop a failed write, continue, and check only `close`. Their next write has the same
 //! offset, so only its content shows whether it is a repeat. Later writes succeed either way, so that a log recovers.
 
-use super::Writer;
-use super::file::{File, State};
-use super::handle::FileHandle;
+use super::OpenFiles;
 use crate::error::FsError;
+use crate::write::file::{File, State};
+use crate::write::handle::FileHandle;
 use bytes::{Buf, Bytes};
 use proto::Ino;
 use std::collections::VecDeque;
@@ -20,7 +20,7 @@ const NOTE: &str = "may be incomplete, because a write to it timed out; see `kfs
 
 /// The failed writes of one file. They are numbered from 1.
 #[derive(Default)]
-pub(super) struct FailedWrites {
+pub(in crate::write) struct FailedWrites {
     writes: VecDeque<FailedWrite>,
     last_number: u64,
     /// The latest write that was dropped for lack of space.
@@ -40,9 +40,9 @@ struct FailedWrite {
 }
 
 /// The latest failed write that an `fsync` on one handle has reported.
-pub(super) struct FailedWriteCursor(AtomicU64);
+pub(in crate::write) struct FailedWriteCursor(AtomicU64);
 
-impl Writer {
+impl OpenFiles {
     /// Makes `fsync`, `close` and the next flush fail, unless the write is repeated. `offset` is `None` for an append.
     pub fn record_failed_write(&self, handle: &FileHandle, offset: Option<u64>, data: &[u8]) {
         handle.set_writable();
@@ -75,7 +75,7 @@ impl Writer {
     }
 
     /// Forgets the failed writes that this accepted one repeats.
-    pub(super) fn match_failed_writes(&self, state: &mut State, offset: Option<u64>, data: &[u8]) {
+    pub(in crate::write) fn match_failed_writes(&self, state: &mut State, offset: Option<u64>, data: &[u8]) {
         let failed_writes = &mut state.failed_writes;
         if failed_writes.writes.is_empty() {
             return;

@@ -15,15 +15,15 @@ async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
     for offset in (0..=LAST).step_by(16) {
         write_all(&writer, output, offset, &[0; 8]).await;
     }
-    writer.fsync(output, p).await.expect("syncs");
-    let input = reader.open(ino, false, p).await.expect("opens").handle;
+    writer.files().fsync(output, p).await.expect("syncs");
+    let input = reader.files().open(ino, false, p).await.expect("opens").handle;
 
     let writing = async {
         for counter in 1u64.. {
             write_all(&writer, output, 0, &counter.to_le_bytes()).await;
             write_all(&writer, output, LAST, &counter.to_le_bytes()).await;
             // Sends the writes without waiting for the slow reader to confirm the invalidation.
-            let _ = writer.flush(output, &WaitLimit::within(Duration::from_millis(1))).await;
+            let _ = writer.files().flush(output, &WaitLimit::within(Duration::from_millis(1))).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -31,7 +31,7 @@ async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
         let mut first = 0;
         while first == 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let data = reader.read(input, 0, LAST as u32 + 8, p).await.expect("reads");
+            let data = reader.files().read(input, 0, LAST as u32 + 8, p).await.expect("reads");
             first = u64::from_le_bytes(*data.first_chunk().expect("has data"));
             let last = u64::from_le_bytes(*data.last_chunk().expect("has data"));
             assert!(first == last || first == last + 1, "no version starts with {first} and ends with {last}");

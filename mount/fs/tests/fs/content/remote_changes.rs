@@ -14,7 +14,7 @@ use std::time::Duration;
 async fn file_with_dirty_append(fs: &Fs, name: &str) -> (u64, u64) {
     let (ino, log) = make(fs, name, CreateHow { append: true, ..CreateHow::default() }).await;
     write_all(fs, log, 0, &[1; 100]).await;
-    fs.fsync(log, &wait_limit()).await.expect("syncs");
+    fs.files().fsync(log, &wait_limit()).await.expect("syncs");
     write_all(fs, log, 4086, &[2; 10]).await;
     (ino, log)
 }
@@ -22,8 +22,8 @@ async fn file_with_dirty_append(fs: &Fs, name: &str) -> (u64, u64) {
 /// Truncates the file through `other`. `fs` learns the new size from a listing, which does not flush its writes.
 async fn truncate_remotely(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
     let p = &wait_limit();
-    other.setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("truncates");
-    let listed = fs.readdir(fs.opendir(ROOT), 0, true, p).await.expect("lists");
+    other.attributes().setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("truncates");
+    let listed = fs.directories().readdir(fs.directories().opendir(ROOT), 0, true, p).await.expect("lists");
     listed.into_iter().find(|entry| entry.ino == ino).and_then(|entry| entry.stat).expect("it is listed")
 }
 
@@ -42,7 +42,10 @@ async fn a_truncate_to_the_stale_expected_size_is_not_skipped() {
     let (fs, other) = (cluster.fs().await, cluster.fs().await);
     let (ino, log) = file_with_dirty_append(&fs, "log").await;
     truncate_remotely(&other, &fs, ino, 105).await;
-    fs.setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &wait_limit()).await.expect("truncates");
+    fs.attributes()
+        .setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &wait_limit())
+        .await
+        .expect("truncates");
     close(&fs, log).await;
     assert_eq!(read_all(&fs, ino).await.len(), 110);
 }
@@ -54,7 +57,7 @@ async fn an_append_during_getattr_does_not_use_a_stale_size() {
     let (ino, log) = file_with_dirty_append(&fs, "log").await;
     truncate_remotely(&other, &fs, ino, 0).await;
     held.send_replace(true);
-    let (stat, ()) = tokio::join!(fs.getattr(ino, p), async {
+    let (stat, ()) = tokio::join!(fs.attributes().getattr(ino, p), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         write_all(&fs, log, 4086, &[3; 10]).await;
         held.send_replace(false);
@@ -71,10 +74,10 @@ async fn a_file_renamed_during_lookup_has_its_append_in_its_size() {
     truncate_remotely(&other, &fs, old, 150).await;
     truncate_remotely(&other, &fs, new, 150).await;
     held.send_replace(true);
-    let (stat, ()) = tokio::join!(fs.lookup(ROOT, b"old", p), async {
+    let (stat, ()) = tokio::join!(fs.names().lookup(ROOT, b"old", p), async {
         // The rename reaches the log, but its reply waits for the mount whose requests are held.
         let short_limit = WaitLimit::within(Duration::from_millis(100));
-        let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &short_limit).await;
+        let _ = other.names().rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &short_limit).await;
         held.send_replace(false);
     });
     let stat = stat.expect("is there");
@@ -88,16 +91,16 @@ async fn a_dirty_append_is_not_read_at_a_stale_offset() {
     let cluster = TestCluster::in_memory().await;
     let ((fs, held), other, p) = (cluster.fs_held(Topic::Requests).await, cluster.fs().await, &wait_limit());
     let (ino, theirs) = make(&other, "log", CreateHow::default()).await;
-    let log = fs.open(ino, true, p).await.expect("opens").handle;
+    let log = fs.files().open(ino, true, p).await.expect("opens").handle;
     write_all(&other, theirs, 0, &[1; 200]).await;
-    other.fsync(theirs, p).await.expect("syncs");
-    fs.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, p).await.expect("truncates");
+    other.files().fsync(theirs, p).await.expect("syncs");
+    fs.attributes().setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, p).await.expect("truncates");
     write_all(&fs, log, 4086, &[2; 10]).await;
     held.send_replace(true);
-    let (read, ()) = tokio::join!(fs.read(log, 0, 200, p), async {
+    let (read, ()) = tokio::join!(fs.files().read(log, 0, 200, p), async {
         write_all(&other, theirs, 0, &[3; 120]).await;
         // The write reaches the log, but its reply waits for the mount whose requests are held.
-        let _ = other.flush(theirs, &WaitLimit::within(Duration::from_millis(100))).await;
+        let _ = other.files().flush(theirs, &WaitLimit::within(Duration::from_millis(100))).await;
         held.send_replace(false);
     });
     let read = read.expect("reads");
@@ -115,8 +118,8 @@ async fn a_delayed_stat_returns_consistent_attributes() {
     truncate_remotely(&other, &fs, ino, 1).await;
     reply_loss.drop_replies_during(write_all(&fs, handle, 0, b"lost")).await;
     truncate_remotely(&other, &fs, ino, 3).await;
-    let (stat, _) = tokio::join!(fs.getattr(ino, p), async {
-        other.link(ino, ROOT, b"g", p).await.expect("links");
+    let (stat, _) = tokio::join!(fs.attributes().getattr(ino, p), async {
+        other.names().link(ino, ROOT, b"g", p).await.expect("links");
         truncate_remotely(&other, &fs, ino, 9).await
     });
     let stat = stat.expect("is there");
@@ -132,15 +135,15 @@ async fn a_read_that_needs_several_replies_returns_one_version() {
     for offset in (0..600).step_by(2) {
         write_all(&other, theirs, offset, &[1]).await;
     }
-    other.fsync(theirs, p).await.expect("syncs");
-    let handle = fs.open(ino, false, p).await.expect("opens").handle;
-    let mut read = std::pin::pin!(fs.read(handle, 0, 599, p));
+    other.files().fsync(theirs, p).await.expect("syncs");
+    let handle = fs.files().open(ino, false, p).await.expect("opens").handle;
+    let mut read = std::pin::pin!(fs.files().read(handle, 0, 599, p));
     // Poll once, so that the read sends only its first request.
     assert!(std::future::poll_fn(|context| Poll::Ready(read.as_mut().poll(context))).await.is_pending());
-    fs.statfs(p).await.expect("is answered behind it");
+    fs.usage().statfs(p).await.expect("is answered behind it");
     write_all(&other, theirs, 1, &[2]).await;
     write_all(&other, theirs, 597, &[2]).await;
-    other.fsync(theirs, p).await.expect("syncs");
+    other.files().fsync(theirs, p).await.expect("syncs");
     let read = read.await.expect("reads");
     assert_ne!((read[1], read[597]), (0, 2), "the later write is there without the earlier one");
 }

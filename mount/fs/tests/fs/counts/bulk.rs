@@ -19,20 +19,20 @@ fn chunk() -> Vec<u8> {
 async fn write(fs: &Fs, handle: u64, size: u64) {
     let data = chunk();
     for offset in (0..size).step_by(CHUNK as usize) {
-        fs.write(handle, offset, &data, &wait_limit()).await.expect("writes");
+        fs.files().write(handle, offset, &data, &wait_limit()).await.expect("writes");
     }
 }
 
 async fn read(fs: &Fs, handle: u64, range: Range<u64>, data: &[u8]) {
     const PIECE: usize = 128 << 10;
     for offset in range.step_by(PIECE) {
-        let read = fs.read(handle, offset, PIECE as u32, &wait_limit()).await.expect("reads");
+        let read = fs.files().read(handle, offset, PIECE as u32, &wait_limit()).await.expect("reads");
         assert!(read[..] == data[(offset % CHUNK) as usize..][..PIECE], "at {offset}");
     }
 }
 
 async fn open(fs: &Fs, ino: u64) -> u64 {
-    fs.open(ino, false, &wait_limit()).await.expect("opens").handle
+    fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle
 }
 
 /// Waits until `counter` reaches `min`. Returns false on a timeout.
@@ -52,9 +52,9 @@ async fn a_large_file_costs_little_beside_its_chunks() {
     let written = async {
         let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
         write(&fs, handle, SIZE).await;
-        let (synced, waits) = waited(&fs, fs.fsync(handle, &wait_limit())).await;
+        let (synced, waits) = waited(&fs, fs.files().fsync(handle, &wait_limit())).await;
         synced.expect("syncs");
-        fs.release(handle).expect("closes");
+        fs.files().release(handle).expect("closes");
         (ino, waits)
     };
     let begun = Instant::now();
@@ -93,7 +93,7 @@ async fn chunks_upload_without_blocking_the_writer() {
     assert_eq!(waited(&fs, write(&fs, handle, SIZE)).await.1, 0);
     assert!(reaches(SIZE / CHUNK, || fs.client().status().counters.chunks_uploaded).await);
     held.send_replace(false);
-    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
 }
 
 /// Read-ahead starts small, so the full distance applies from the fourth MiB. The client's transfer window decides how
@@ -105,7 +105,7 @@ async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing(
     let (fs, data) = (cluster.fs().await, chunk());
     let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
     write(&fs, handle, SIZE).await;
-    fs.fsync(handle, &wait_limit()).await.expect("syncs");
+    fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
 
     let cold = cluster.fs().await;
     let handle = open(&cold, ino).await;
@@ -116,11 +116,11 @@ async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing(
         assert!(reaches((mib + 8) * MIB / CHUNK, downloaded).await, "{} chunks at {mib} MiB", downloaded());
     }
     read(&cold, handle, SIZE - 8 * MIB..SIZE, &data).await;
-    cold.release(handle).expect("closes");
+    cold.files().release(handle).expect("closes");
     costs_nothing(&cold, async || {
         let handle = open(&cold, ino).await;
         read(&cold, handle, 0..SIZE, &data).await;
-        cold.release(handle).expect("closes");
+        cold.files().release(handle).expect("closes");
     })
     .await;
 }

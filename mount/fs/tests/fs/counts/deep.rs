@@ -14,11 +14,11 @@ async fn read_deep_file(subdirs: &[&[u8]]) -> (u64, u64) {
     for _ in 0..LEVELS {
         let parent = dir;
         for name in subdirs {
-            dir = creator.mkdir(CALLER, parent, name, 0o755, &wait_limit()).await.expect("makes").ino;
+            dir = creator.names().mkdir(CALLER, parent, name, 0o755, &wait_limit()).await.expect("makes").ino;
         }
     }
     make_small(&creator, dir, 1).await;
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
     creator.client().clone().close().await;
 
     let fs = cluster.fs_slow(Duration::from_millis(10)).await;
@@ -26,10 +26,10 @@ async fn read_deep_file(subdirs: &[&[u8]]) -> (u64, u64) {
     let read = async {
         let mut ino = ROOT;
         for name in ["down"; LEVELS].into_iter().chain(["small 0"]) {
-            ino = fs.lookup(ino, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
+            ino = fs.names().lookup(ino, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
         }
-        let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
-        assert_eq!(fs.read(handle, 0, 4096, &wait_limit()).await.expect("reads"), "small 0");
+        let handle = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
+        assert_eq!(fs.files().read(handle, 0, 4096, &wait_limit()).await.expect("reads"), "small 0");
     };
     let waits = waited(&fs, read).await.1;
     let after = fs.client().status().counters;

@@ -17,7 +17,7 @@ async fn cluster_with_files() -> (TestCluster, Vec<DirEntry>) {
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
     make_small(&creator, ROOT, NAMES).await;
-    creator.sync_all(Duration::from_secs(60)).await.expect("syncs");
+    creator.flusher().sync_all(Duration::from_secs(60)).await.expect("syncs");
     let listed = entries(&creator, ROOT).await;
     creator.client().clone().close().await;
     (cluster, listed)
@@ -27,8 +27,14 @@ async fn cluster_with_files() -> (TestCluster, Vec<DirEntry>) {
 async fn create_random_names(fs: &Fs, count: u64) -> u64 {
     let making = async {
         for name in (0..count).map(random_name) {
-            assert!(fs.lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect_err("is new").is(Refusal::NotFound));
-            fs.mknod(CALLER, ROOT, name.as_bytes(), FILE, &wait_limit()).await.expect("makes");
+            assert!(
+                fs.names()
+                    .lookup(ROOT, name.as_bytes(), &wait_limit())
+                    .await
+                    .expect_err("is new")
+                    .is(Refusal::NotFound)
+            );
+            fs.names().mknod(CALLER, ROOT, name.as_bytes(), FILE, &wait_limit()).await.expect("makes");
         }
     };
     cost(fs, making).await.1.requests - count
@@ -42,7 +48,7 @@ fn random_name(number: u64) -> String {
 async fn find_all(fs: &Fs, names: impl Iterator<Item = impl AsRef<[u8]>>) -> u64 {
     let finding = async {
         for name in names {
-            fs.lookup(ROOT, name.as_ref(), &wait_limit()).await.expect("is there");
+            fs.names().lookup(ROOT, name.as_ref(), &wait_limit()).await.expect("is there");
         }
     };
     cost(fs, finding).await.1.requests
@@ -59,7 +65,7 @@ async fn creates_need_few_lookups_and_no_existing_name_is_missed() {
     let (in_order, rest) = listed.split_at(30);
     find_all(&fs, in_order.iter().chain(rest.iter().rev()).map(|entry| &entry.name)).await;
     find_all(&fs, (0..1000).map(random_name)).await;
-    cluster.fs().await.mknod(CALLER, ROOT, b"of another", FILE, &wait_limit()).await.expect("makes");
+    cluster.fs().await.names().mknod(CALLER, ROOT, b"of another", FILE, &wait_limit()).await.expect("makes");
     find_all(&fs, ["of another"].into_iter()).await;
 }
 
@@ -89,10 +95,10 @@ async fn numbered_files_are_read_ahead() {
     let (cluster, _) = cluster_with_files().await;
     let fs = fs_with_name_cache(&cluster, 1400).await;
     for name in (0..600).map(|number| format!("small {number}")) {
-        let ino = fs.lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
-        let handle = fs.open(ino, false, &wait_limit()).await.expect("opens").handle;
-        assert_eq!(fs.read(handle, 0, 100, &wait_limit()).await.expect("reads"), name.as_bytes());
-        fs.release(handle).expect("closes");
+        let ino = fs.names().lookup(ROOT, name.as_bytes(), &wait_limit()).await.expect("is there").ino;
+        let handle = fs.files().open(ino, false, &wait_limit()).await.expect("opens").handle;
+        assert_eq!(fs.files().read(handle, 0, 100, &wait_limit()).await.expect("reads"), name.as_bytes());
+        fs.files().release(handle).expect("closes");
     }
     let waits = fs.client().status().counters.waits;
     assert!(waits < 100, "{waits}");

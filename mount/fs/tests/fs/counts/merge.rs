@@ -10,19 +10,19 @@ async fn reading_a_fragmented_log_merges_its_extents() {
     // The writer caches the extent map but no content.
     let writer = cluster.fs_with(|config| config.cache_bytes = 1).await;
     let how = CreateHow { append: true, ..CreateHow::default() };
-    let (made, opened) = writer.create(CALLER, ROOT, b"log", 0o644, how, &wait_limit()).await.expect("makes");
+    let (made, opened) = writer.files().create(CALLER, ROOT, b"log", 0o644, how, &wait_limit()).await.expect("makes");
     let lines: Vec<String> = (0..1000).map(|number| format!("line {number}\n")).collect();
     for line in &lines {
-        writer.write(opened.handle, 0, line.as_bytes(), &wait_limit()).await.expect("writes");
-        writer.flush(opened.handle, &wait_limit()).await.expect("flushes");
+        writer.files().write(opened.handle, 0, line.as_bytes(), &wait_limit()).await.expect("writes");
+        writer.files().flush(opened.handle, &wait_limit()).await.expect("flushes");
     }
-    writer.sync_all(Duration::from_secs(60)).await.expect("syncs");
-    let before = writer.getattr(made.ino, &wait_limit()).await.expect("is there");
+    writer.flusher().sync_all(Duration::from_secs(60)).await.expect("syncs");
+    let before = writer.attributes().getattr(made.ino, &wait_limit()).await.expect("is there");
     let read = async |fs: &Fs| {
-        let handle = fs.open(made.ino, false, &wait_limit()).await.expect("opens").handle;
-        assert!(fs.read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads") == lines.concat().as_bytes());
-        fs.release(handle).expect("closes");
-        let now = fs.getattr(made.ino, &wait_limit()).await.expect("is there");
+        let handle = fs.files().open(made.ino, false, &wait_limit()).await.expect("opens").handle;
+        assert!(fs.files().read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads") == lines.concat().as_bytes());
+        fs.files().release(handle).expect("closes");
+        let now = fs.attributes().getattr(made.ino, &wait_limit()).await.expect("is there");
         assert_eq!((now.size, now.mtime, now.ctime), (before.size, before.mtime, before.ctime));
     };
 

@@ -10,7 +10,7 @@ async fn cluster_with_files(count: usize, content: impl Fn(&str) -> Vec<u8>) -> 
     let cluster = TestCluster::with_durable_log().await;
     let creator = cluster.fs().await;
     make_files(&creator, ROOT, count, content).await;
-    creator.client().drain(Duration::from_secs(60)).await;
+    creator.client().durability().drain(Duration::from_secs(60)).await;
     creator.client().clone().close().await;
     cluster
 }
@@ -19,8 +19,9 @@ async fn cluster_with_files(count: usize, content: impl Fn(&str) -> Vec<u8>) -> 
 async fn missed(fs: &Fs, files: impl IntoIterator<Item = &DirEntry>, reads: bool) -> u64 {
     let before = waits(fs);
     for file in files {
-        let opened = fs.open_as(file.ino, OpenHow { append: false, reads }, &wait_limit()).await.expect("opens");
-        fs.release(opened.handle).expect("closes");
+        let opened =
+            fs.files().open_as(file.ino, OpenHow { append: false, reads }, &wait_limit()).await.expect("opens");
+        fs.files().release(opened.handle).expect("closes");
     }
     waits(fs) - before
 }

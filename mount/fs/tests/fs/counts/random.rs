@@ -26,16 +26,16 @@ impl Large {
         let fs = cluster.fs().await;
         let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
         for (index, chunk) in (0..).zip(content.chunks(CHUNK as usize)) {
-            fs.write(handle, index * CHUNK, chunk, &wait_limit()).await.expect("writes");
+            fs.files().write(handle, index * CHUNK, chunk, &wait_limit()).await.expect("writes");
         }
-        fs.fsync(handle, &wait_limit()).await.expect("syncs");
-        fs.release(handle).expect("closes");
+        fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
+        fs.files().release(handle).expect("closes");
         Large { cluster, ino, content }
     }
 
     async fn open(&self, cache_bytes: u64) -> (Fs, u64) {
         let fs = self.cluster.fs_with(|config| config.cache_bytes = cache_bytes as usize).await;
-        let handle = fs.open(self.ino, false, &wait_limit()).await.expect("opens").handle;
+        let handle = fs.files().open(self.ino, false, &wait_limit()).await.expect("opens").handle;
         (fs, handle)
     }
 
@@ -44,7 +44,7 @@ impl Large {
         let before = self.cluster.bytes_in(Topic::Bulk);
         let reads = async {
             for &offset in &offsets {
-                let page = fs.read(*handle, offset, PAGE as u32, &wait_limit()).await.expect("reads");
+                let page = fs.files().read(*handle, offset, PAGE as u32, &wait_limit()).await.expect("reads");
                 assert!(page == self.content[offset as usize..][..PAGE as usize], "at {offset}");
             }
         };
@@ -90,7 +90,7 @@ async fn two_interleaved_streams_download_their_chunks_about_once() {
     let (fs, handle) = file.open(SIZE / 4).await;
     let before = file.cluster.bytes_in(Topic::Bulk);
     for offset in (0..STREAM).step_by(READ as usize).flat_map(|at| [10 * CHUNK + at, 40 * CHUNK + at]) {
-        let data = fs.read(handle, offset, READ as u32, &wait_limit()).await.expect("reads");
+        let data = fs.files().read(handle, offset, READ as u32, &wait_limit()).await.expect("reads");
         assert!(data == file.content[offset as usize..][..READ as usize], "at {offset}");
     }
     let overhead = (file.cluster.bytes_in(Topic::Bulk) - before) as f64 / (2 * STREAM) as f64;
@@ -101,7 +101,7 @@ async fn two_interleaved_streams_download_their_chunks_about_once() {
 async fn a_lost_partial_download_falls_back_to_the_whole_chunk() {
     let file = Large::write(0xff).await;
     let (fs, held) = file.cluster.fs_held_with(Topic::Reads, |config| config.cache_bytes = SIZE as usize / 4).await;
-    let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
+    let handle = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens").handle;
     let reader = (fs.clone(), handle);
     // A held record is never sent, because nobody awaits its append.
     held.send_replace(true);

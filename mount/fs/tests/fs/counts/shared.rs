@@ -14,19 +14,24 @@ const MAX_STEPS: u64 = 500;
 async fn create_in_step(mounts: &[Fs; 2], dir: u64, number: u64) {
     let names = [0, 1].map(|mount| format!("{mount}-{number}").into_bytes());
     for (fs, name) in mounts.iter().zip(&names) {
-        fs.getattr(dir, &wait_limit()).await.expect("is there");
-        assert!(fs.lookup(dir, name, &wait_limit()).await.expect_err("is new").is(Refusal::NotFound));
+        fs.attributes().getattr(dir, &wait_limit()).await.expect("is there");
+        assert!(fs.names().lookup(dir, name, &wait_limit()).await.expect_err("is new").is(Refusal::NotFound));
     }
     let mut handles = Vec::new();
     for (fs, name) in mounts.iter().zip(&names) {
         handles.push(
-            fs.create(CALLER, dir, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("makes").1.handle,
+            fs.files()
+                .create(CALLER, dir, name, 0o644, CreateHow::default(), &wait_limit())
+                .await
+                .expect("makes")
+                .1
+                .handle,
         );
     }
     for (fs, handle) in mounts.iter().zip(handles) {
-        fs.write(handle, 0, b"data", &wait_limit()).await.expect("writes");
-        fs.flush(handle, &wait_limit()).await.expect("closes");
-        fs.release(handle).expect("closes");
+        fs.files().write(handle, 0, b"data", &wait_limit()).await.expect("writes");
+        fs.files().flush(handle, &wait_limit()).await.expect("closes");
+        fs.files().release(handle).expect("closes");
     }
 }
 
@@ -34,7 +39,7 @@ async fn create_in_step(mounts: &[Fs; 2], dir: u64, number: u64) {
 async fn a_file_in_a_shared_directory_costs_about_four_records() {
     let cluster = TestCluster::with_durable_log().await;
     let mounts = [cluster.fs().await, cluster.fs().await];
-    let dir = mounts[0].mkdir(CALLER, ROOT, b"shared", 0o755, &wait_limit()).await.expect("makes").ino;
+    let dir = mounts[0].names().mkdir(CALLER, ROOT, b"shared", 0o755, &wait_limit()).await.expect("makes").ino;
     let sent = || mounts.iter().map(|fs| fs.client().status().counters.records_sent).sum::<u64>();
     // Each mount prefetches the listing about once a second, which adds several records to that step. An average would
     // therefore measure the machine's speed.
@@ -44,7 +49,7 @@ async fn a_file_in_a_shared_directory_costs_about_four_records() {
         create_in_step(&mounts, dir, number).await;
         costs.push(sent() - before);
         if costs.iter().filter(|cost| **cost <= 2 * RECORDS_PER_FILE).count() == MIN_CHEAP_STEPS {
-            let seen = mounts[1].lookup(dir, b"0-0", &wait_limit()).await;
+            let seen = mounts[1].names().lookup(dir, b"0-0", &wait_limit()).await;
             return assert_eq!(seen.expect("is there").size, 4);
         }
     }

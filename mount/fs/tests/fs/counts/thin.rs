@@ -26,7 +26,7 @@ impl Folder {
         let (cluster, link) = TestCluster::with_downlink().await;
         let creator = cluster.fs().await;
         make_files(&creator, ROOT, count as usize, |name| [name.as_bytes(), &filler[name.len()..]].concat()).await;
-        creator.client().drain(Duration::from_secs(60)).await;
+        creator.client().durability().drain(Duration::from_secs(60)).await;
         creator.client().clone().close().await;
         Folder { cluster, link, filler }
     }
@@ -46,16 +46,16 @@ impl Folder {
 
     /// Reads the first `len` bytes in growing requests, as the kernel does.
     async fn read(&self, fs: &Fs, file: &DirEntry, len: u64) {
-        let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
+        let handle = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens").handle;
         let mut data = Vec::new();
         while let offset = data.len() as u64
             && offset < len
         {
             let step = (offset + 16 * KIB).min(128 * KIB).min(len - offset);
-            data.extend_from_slice(&fs.read(handle, offset, step as u32, &wait_limit()).await.expect("reads"));
+            data.extend_from_slice(&fs.files().read(handle, offset, step as u32, &wait_limit()).await.expect("reads"));
         }
         assert!(data == [&file.name, &self.filler[file.name.len()..len as usize]].concat());
-        fs.release(handle).expect("closes");
+        fs.files().release(handle).expect("closes");
     }
 
     /// Reads every file on a new mount. Returns the unused bytes, and the round trips for which the link was idle.
@@ -122,6 +122,6 @@ async fn compressed_files_are_intact_after_their_headers_and_a_faster_link_is_no
         for file in &files {
             folder.read(&fs, file, len).await;
         }
-        assert_eq!(*fs.watch_thin_link().borrow(), rate == THIN);
+        assert_eq!(*fs.files().watch_thin_link().borrow(), rate == THIN);
     }
 }
