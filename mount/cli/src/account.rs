@@ -4,13 +4,13 @@ pub(super) mod attempt;
 mod login;
 
 use super::connection::with_connection;
-use crate::program::journal_dir;
 use anyhow::{Context, bail, ensure};
+use kfs_base::outln;
 use kfs_client::connect::{Access, Login, SavedLogin, load_config};
 use kfs_client::{AccountError, Client, ConnectError, Secret, try_login, unheld_journals};
-use proto::config::{Config, Options};
+use kfs_config::{Config, Options};
+use kfs_daemon::program::journal_dir;
 use proto::login::DeviceCredential;
-use proto::outln;
 use server::cli::devices::DeviceArgs;
 use std::path::{Path, PathBuf};
 
@@ -58,7 +58,7 @@ fn logout(options: &Options, force: bool) -> anyhow::Result<()> {
         let device = device_of(&login).context("the saved login has no device")?;
         with_client(login, async |client| {
             if let Some(dir) = journal_dir().filter(|dir| unheld_journals(dir).is_ok_and(|left| !left.is_empty())) {
-                proto::errln!("kfs: unsent changes stay in {}; to send them, log in and mount again", dir.display());
+                kfs_base::errln!("kfs: unsent changes stay in {}; to send them, log in and mount again", dir.display());
             }
             Ok(revoke(client, &device, true).await?)
         })
@@ -70,9 +70,11 @@ fn logout(options: &Options, force: bool) -> anyhow::Result<()> {
         ),
         // A rejected login is not authenticated, so it does not prove an earlier revocation.
         Some(error) if is_rejected(&error) => {
-            proto::errln!("kfs: the server rejects this device; confirm with `kfs devices` that it is revoked");
+            kfs_base::errln!("kfs: the server rejects this device; confirm with `kfs devices` that it is revoked");
         }
-        Some(error) if force => proto::errln!("kfs: the device was not revoked: {error:#}; use `kfs devices revoke`"),
+        Some(error) if force => {
+            kfs_base::errln!("kfs: the device was not revoked: {error:#}; use `kfs devices revoke`")
+        }
         Some(error) => bail!("cannot revoke this device: {error:#}; --force deletes the saved login anyway"),
         None => {}
     }
@@ -93,7 +95,9 @@ fn passwd(options: &Options, new_file: Option<&Path>) -> anyhow::Result<()> {
 fn change_password(login: Login, new: &[u8]) -> anyhow::Result<()> {
     let user = login.user.clone();
     let new = std::str::from_utf8(new).context("the new password is not valid UTF-8")?;
-    with_client(login, async |client| client.change_password(new).await.context("cannot change the password"))?;
+    with_client(login, async |client| {
+        client.account().change_password(new).await.context("cannot change the password")
+    })?;
     Ok(outln!("changed the password of {user}; devices stay logged in, and `kfs devices` lists them")?)
 }
 
@@ -101,15 +105,15 @@ fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
     let login = Login::from_config(&load_config(options)?)?;
     let (current, user) = (device_of(&login), login.user.clone());
     with_client(login, async |client| {
-        let devices = client.devices().await.context("cannot list the devices")?;
+        let devices = client.account().devices().await.context("cannot list the devices")?;
         let Some(name) = &args.device else { return args.print(&devices, current.as_deref()) };
         // A device that revokes itself must fetch its recorded actions first, while it still has access.
-        let own_actions = if args.device == current { Some(client.device_actions(name).await) } else { None };
+        let own_actions = if args.device == current { Some(client.account().device_actions(name).await) } else { None };
         // Revoke even an unknown name, because that waits for a revocation that an interrupted command has started.
         revoke(client, name, args.device == current).await.with_context(|| format!("cannot revoke {name:?}"))?;
         let actions = match own_actions {
             Some(actions) => actions,
-            None => client.device_actions(name).await,
+            None => client.account().device_actions(name).await,
         };
         if devices.iter().any(|device| device.name == *name) {
             outln!("revoked the device {}", name.escape_debug())?;
@@ -125,7 +129,11 @@ fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
 }
 
 async fn revoke(client: &Client, device: &str, is_own: bool) -> Result<(), AccountError> {
-    client.revoke_device(device).await.or_else(|error| if is_own && error.is_revoked() { Ok(()) } else { Err(error) })
+    client
+        .account()
+        .revoke_device(device)
+        .await
+        .or_else(|error| if is_own && error.is_revoked() { Ok(()) } else { Err(error) })
 }
 
 fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> anyhow::Result<()>) -> anyhow::Result<()> {

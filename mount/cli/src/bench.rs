@@ -4,10 +4,10 @@
 //! * The content is incompressible, so that compression does not inflate the results.
 
 use anyhow::Context;
+use kfs_base::outln;
+use kfs_config::parse_size;
 use kfs_sys::control::{self, Connection};
 use kfs_sys::signals::Signals;
-use proto::config::parse_size;
-use proto::outln;
 use serde_json::{Value, json};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -60,7 +60,7 @@ impl Drop for ScratchDir {
         if let Err(error) = fs::remove_dir_all(&self.0)
             && error.kind() != io::ErrorKind::NotFound
         {
-            proto::errln!("kfs: cannot remove {}: {error}; please remove it by hand", self.0.display());
+            kfs_base::errln!("kfs: cannot remove {}: {error}; please remove it by hand", self.0.display());
         }
     }
 }
@@ -104,7 +104,7 @@ fn listen_for_interrupt() -> io::Result<Arc<AtomicBool>> {
             signals.next().await;
             flag.store(true, Ordering::Relaxed);
             signals.next().await;
-            proto::exit::now(std::process::ExitCode::FAILURE);
+            kfs_base::exit::now(std::process::ExitCode::FAILURE);
         })
     })?;
     Ok(interrupted)

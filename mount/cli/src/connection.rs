@@ -4,12 +4,13 @@ use super::terminal::Terminal;
 use crate::location::spelling::{self, Intent};
 use crate::location::{Location, from_root, log_in_with, looks_local};
 use anyhow::Result;
+use kfs_base::escape::shown;
+use kfs_client::LossMark;
 use kfs_client::connect::{Access, load_config};
+use kfs_config::Config;
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
 use kfs_sys::signals::Signals;
-use kfs_sys::text::shown;
-use proto::config::Config;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
@@ -71,7 +72,7 @@ pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Res
 }
 
 fn print_remote_path(path: &OsStr) {
-    proto::errln!("kfs: the remote path is {}", shown(from_root(path)));
+    kfs_base::errln!("kfs: the remote path is {}", shown(from_root(path)));
 }
 
 fn with_location(
@@ -102,7 +103,7 @@ pub async fn end_if_stuck(mut signals: Signals) {
     const GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
     signals.next().await;
     tokio::time::sleep(GRACE_PERIOD).await;
-    proto::exit::now(ExitCode::FAILURE);
+    kfs_base::exit::now(ExitCode::FAILURE);
 }
 
 /// Logs in, runs `work` and logs out, so that other clients need not wait for the session to expire. The first Ctrl-C
@@ -118,10 +119,10 @@ pub fn with_uploads(config: &Config, work: impl AsyncFnOnce(&Remote, &Uploaders)
         let clients = uploaders.clients();
         if let kept @ 1.. = uploaders.clean_up().await {
             let kept = indicatif::BinaryBytes(kept);
-            proto::errln!("kfs: {kept} of incomplete uploads stay on the server; repeat the command to resume");
+            kfs_base::errln!("kfs: {kept} of incomplete uploads stay on the server; repeat the command to resume");
         }
         remote.close().await;
-        has_lost_changes = clients.iter().any(|client| client.lost_changes() > 0);
+        has_lost_changes = clients.iter().any(|client| client.durability().check(LossMark::LOGIN).is_err());
     };
     with_connection(
         log_in_with(config)?,
@@ -139,7 +140,7 @@ pub fn with_connection<C>(
     close: impl AsyncFnOnce(C),
 ) -> Result<()> {
     // Otherwise jemalloc returns each large fetch buffer to the kernel at once.
-    proto::memory::give_back_when_idle();
+    kfs_base::memory::give_back_when_idle();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
         let mut signals = Signals::listen()?;
@@ -166,7 +167,7 @@ pub fn with_connection<C>(
         && !format!("{error:#}").contains("Kafka is degraded")
     {
         for fault in kfs_client::kafka::blocking_faults() {
-            proto::errln!("kfs: Kafka is degraded: {fault}");
+            kfs_base::errln!("kfs: Kafka is degraded: {fault}");
         }
     }
     done

@@ -7,10 +7,10 @@ use super::transfer::looks_like_address;
 use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, ensure};
+use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
 use kfs_engines::transfer::Options;
 use kfs_engines::transfer::copy::Copier;
-use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -41,14 +41,16 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
         // An ambiguous source is refused too, because the target may publish it.
         check_paths(home, &paths, Intent::Change).await?;
         let (from, matches) = view.open(home, sources).await?;
-        let is_before_sharing =
-            from.is_past() && from.root.namespace() != home.enter(&matches[0]).await?.root.namespace();
+        let mut is_before_sharing = false;
+        for path in matches.iter().filter(|_| from.is_past() && !from.root.namespace().is_share()) {
+            is_before_sharing |= home.enter(path).await?.root != home.root && from.enter(path).await?.root == from.root;
+        }
         let copy = async |options: Options<'_>, terminal: &Terminal| {
             let mut copier = Copier::new(home, uploaders, options, terminal);
             copier.is_before_sharing = is_before_sharing;
             copier.run(&from, &matches, to).await
         };
-        args.flags.run(Transfer::Copy(home), copy).await
+        args.flags.run(Transfer::Copy, copy).await
     })
     .map_err(|error| explain_missing(error, &paths))
 }

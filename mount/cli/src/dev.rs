@@ -10,20 +10,20 @@
 mod data;
 mod shell;
 
-use crate::mounted::{MountExit, MountServices, Mounted};
-use crate::program::owners;
 use anyhow::Context;
 use data::DataDir;
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_daemon::mounted::{MountExit, MountServices, Mounted};
+use kfs_daemon::program::owners;
 use kfs_fs::{Fs, FsConfig};
+use kfs_kafka::embedded::EmbeddedBroker;
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use kfs_routing::Volumes;
 use kfs_sys::attach::{self, AttachError};
 use kfs_sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
 use kfs_sys::signals::Signals;
 use kfs_sys::supervisor::Supervisor;
 use proto::log::Log;
-use proto::log::embedded::EmbeddedBroker;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::UserName;
 use server::admin::Admin;
@@ -51,9 +51,9 @@ pub struct DevArgs {
     /// The directory for files and keys [default: $XDG_DATA_HOME/kfs/dev].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Mount with the option `share_dirs`, so that a folder stays a directory when you share it.
-    #[arg(long)]
-    share_dirs: bool,
+    /// Ignored. Scripts for 0.1 pass it.
+    #[arg(long = "share-dirs", hide = true)]
+    _share_dirs: bool,
 }
 
 /// Runs until Ctrl-C, SIGTERM or an unmount. Call it before any thread exists.
@@ -69,10 +69,10 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         data_dir.display()
     );
     let data = DataDir::open(data_dir)?;
-    let options = MountOptions { share_dirs: args.share_dirs, ..MountOptions::default() };
+    let options = MountOptions::default();
     let dir = prepare(&dir, &options)?;
     if !data.server().join("server.toml").exists() {
-        server::data::init(&data.server(), &data.recovery_key())?;
+        server::storage::data::init(&data.server(), &data.recovery_key())?;
     }
     let mut supervisor = Supervisor::fork()?;
     kfs_sys::logs::start(None);
@@ -98,7 +98,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             };
             shell.write_files()?;
             let fs = open(&data, &brokers, credential, &options).await?;
-            let journals = fs.client().journal_config().cloned();
+            let journals = fs.client().recovery().journal_config().cloned();
             anyhow::Ok((shell, Volumes::start(fs, journals).await))
         };
         // After a crash, this waits until the leases of earlier mounts have expired.
@@ -110,7 +110,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         let services = MountServices { volumes, notify: None, takeover: Default::default() };
         let mounted = Mounted::start(services, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // A closed stdout must not stop the mount.
-        let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
+        let _ = kfs_base::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
         let report = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
         let server_lost = async {
             if let Ok(error) = server_failed.await {
@@ -168,8 +168,8 @@ fn user_name() -> UserName {
 async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
     let own = ensure_credential(&data.credential(), user_name().as_str())?;
     let guest = ensure_credential(&data.guest_credential(), if own.user == "guest" { "guest2" } else { "guest" })?;
-    let identity = server::data::Identity::read(&data.server(), None)?;
-    let epoch = server::data::epoch(&data.server())?;
+    let identity = server::storage::data::Identity::read(&data.server(), None)?;
+    let epoch = server::storage::data::epoch(&data.server())?;
     let mut admin = Admin::connect(&identity, epoch, log, TIMEOUT).await?;
     let (known, mut missing) = (admin.user_list().await?, Vec::new());
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
@@ -218,11 +218,10 @@ async fn open(
         clock: proto::clock::Clock::default(),
     };
     let client = Client::connect(config).await?;
-    let relatime = !options.noatime && !options.is_read_only();
     let merge_from = (!options.is_read_only()).then(Default::default);
-    let fs_config = FsConfig { relatime, merge_from, ..owners::config(options, client.owner_ids()) };
+    let fs_config = FsConfig { merge_from, ..owners::config(options, client.owner_ids()) };
     let wait_limit = client.patience();
-    Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await.inspect(Fs::enable_bursts)?)
+    Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await?)
 }
 
 #[cfg(test)]
@@ -236,7 +235,7 @@ mod tests {
         std::fs::create_dir(at("real")).expect("makes");
         std::os::unix::fs::symlink("real", at("link")).expect("makes");
         for (dir, data) in [("x", "x/data"), ("x/dir", "x"), ("x", "x"), ("real", "link/data")] {
-            let refused = run(DevArgs { dir: at(dir), data: Some(at(data)), share_dirs: false })
+            let refused = run(DevArgs { dir: at(dir), data: Some(at(data)), _share_dirs: false })
                 .expect_err("refused")
                 .to_string();
             assert!(refused.contains("must not contain each other"), "{refused}");

@@ -1,22 +1,21 @@
 //! `kfs doctor`: checks what a mount needs, and names a fix for each problem.
 
 use super::account::attempt::{Attempt, Settings};
-use crate::program::journal_dir;
 use indicatif::BinaryBytes;
+use kfs_base::escape::{quoted, shown};
+use kfs_base::print::report::Report;
 use kfs_client::connect::{Access, Login, load_config, user_of};
 use kfs_client::{Client, ConnectError, JournalConfig, Secret};
-use kfs_engines::remote::Tree;
-use kfs_engines::remote::session::Session;
-use kfs_engines::shares::places::{self, Place};
+use kfs_config::{Config, Options};
+use kfs_daemon::program::journal_dir;
+use kfs_kafka::admin::doctor;
+use kfs_kafka::settings::acl;
 use kfs_sys::attach;
-use kfs_sys::text::{quoted, shown};
-use proto::config::{Config, Options};
 use proto::log::LogError;
-use proto::log::kafka::{acl, doctor};
-use proto::print::report::Report;
 use std::path::Path;
 
 const FIX_CONFIG: &str = "correct the configuration file or the command line";
+const FIX_RELEASE: &str = "run the same release of kfs here and on the servers";
 const FIX_SERVER: &str = "check the prefix, and have the operator run `kfs-server doctor`";
 const FIX_CREDENTIAL: &str = "give --user with --password-file, or --credential; `kfs-server user list` shows whether the user is disabled, \
      and otherwise `kfs-server user passwd` issues new ones";
@@ -88,7 +87,7 @@ fn synced_folders(report: &mut Report) {
 }
 
 fn disks(config: &Config, report: &mut Report) {
-    let size = crate::program::journal::size(&config.mount, journal_dir().as_deref());
+    let size = kfs_daemon::program::journal::size(&config.mount, journal_dir().as_deref());
     match journal_dir().map(|dir| JournalConfig::new(dir, size)) {
         _ if size == 0 => report.skip("disk", "the journal is disabled"),
         Some(journal) => disk(&journal.dir, "XDG_STATE_HOME", journal.leaves_bytes, journal.max_bytes, report),
@@ -141,29 +140,34 @@ fn cluster(config: &Config, password: Option<String>, report: &mut Report) {
     let user = login.user.clone();
     match log_in(login) {
         Err(error) if !is_rejection(&error) => {
-            let is_kafka = matches!(error.downcast_ref(), Some(ConnectError::Log(LogError::Unreachable { .. })));
-            report.problem("server", format!("{error:#}"), if is_kafka { doctor::FIX_BROKERS } else { FIX_SERVER });
+            let fix = match error.downcast_ref() {
+                Some(ConnectError::Log(LogError::Unreachable { .. })) => doctor::FIX_BROKERS,
+                Some(ConnectError::OldServers { .. } | ConnectError::OldClient) => FIX_RELEASE,
+                _ => FIX_SERVER,
+            };
+            report.problem("server", format!("{error:#}"), fix);
             report.skip("credential", "needs a server");
         }
         result => {
             report.ok("server", "the active server replies");
-            if let Some(displaced) = report.require("credential", result, FIX_CREDENTIAL) {
+            if let Some(shares) = report.require("credential", result, FIX_CREDENTIAL) {
                 report.ok("credential", format!("logged in as {user}"));
-                displaced.iter().for_each(|place| report.warning("shares", place.problem(), place.remedy()));
+                for suspension in shares.iter().filter_map(kfs_client::suspension) {
+                    report.warning("shares", suspension, "see `kfs shares`");
+                }
             }
         }
     }
 }
 
-/// Returns the private directories in the places of shares.
-fn log_in(login: Login) -> anyhow::Result<Vec<Place>> {
+/// Returns the user's shares.
+fn log_in(login: Login) -> anyhow::Result<Vec<proto::message::ShareInfo>> {
     let config = login.connect()?;
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
         let client = Client::connect_with_state(config, journal_dir()).await?;
-        let home = Tree::live(Session::Direct(client.clone()), client.root());
-        let displaced = places::displaced(&home).await.unwrap_or_default();
-        home.close().await;
-        Ok(displaced)
+        let shares = client.account().shares().await.unwrap_or_default();
+        client.close().await;
+        Ok(shares)
     })
 }
 

@@ -1,20 +1,20 @@
 //! `kfs mkdir` and `kfs mv`.
 
 use super::connection::with_paths;
-use super::displaced;
 use super::failure::Usage;
 use super::remove::suggest_glob;
 use super::terminal::Terminal;
 use crate::location::spelling::Intent;
 use anyhow::{Result, anyhow, bail, ensure};
+use kfs_base::escape::shown;
 use kfs_client::connect::Access;
+use kfs_engines::history::restore::{Leftovers, Target, move_across};
 use kfs_engines::remote::{Pattern, RemoteError, Tree, no_directory, umask};
 use kfs_engines::report::Failures;
-use kfs_sys::text::shown;
 use proto::message::FileKind;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 #[derive(clap::Args)]
 pub(super) struct MkdirArgs {
@@ -47,14 +47,10 @@ pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
     let terminal = Terminal::default();
     with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
         let failures = Failures::new(&terminal);
-        let create = async {
-            for path in &args.paths {
-                failures.check(remote.mkdir(path, args.parents, 0o777 & !umask()).await)?;
-            }
-            failures.finish().map(|()| args.paths.iter().map(PathBuf::from).collect())
-        };
-        // Only a warning, so that a script still writes its files. The command that does so fails.
-        displaced::during(remote, create).await.map(|displaced| displaced::warn(&displaced))
+        for path in &args.paths {
+            failures.check(remote.mkdir(path, args.parents, 0o777 & !umask()).await)?;
+        }
+        failures.finish()
     })
 }
 
@@ -68,17 +64,16 @@ pub(super) fn mv(args: &MvArgs) -> Result<()> {
         }
         let sources = if args.glob { remote.expand(sources).await? } else { sources.to_vec() };
         ensure!(sources.len() == 1 || remote.kind_at(to).await? == Some(FileKind::Dir), no_directory(to));
-        displaced::refuse(&displaced::during(remote, move_all(remote, &sources, to, &terminal)).await?)
+        move_all(remote, &sources, to, &terminal).await
     })
 }
 
-/// Returns the new paths.
-async fn move_all(home: &Tree, sources: &[OsString], to: &OsStr, terminal: &Terminal) -> Result<Vec<PathBuf>> {
+async fn move_all(home: &Tree, sources: &[OsString], to: &OsStr, terminal: &Terminal) -> Result<()> {
     let failures = Failures::new(terminal);
-    let mut moved = BTreeMap::new();
+    let mut moved = BTreeSet::new();
     for source in sources {
         let name = Path::new(source).file_name();
-        if moved.contains_key(&name) {
+        if moved.contains(&name) {
             failures.add(anyhow!("skipped {}: it would replace an earlier source of that name", shown(source)));
             continue;
         }
@@ -88,9 +83,15 @@ async fn move_all(home: &Tree, sources: &[OsString], to: &OsStr, terminal: &Term
             {
                 suggest_glob(home, source, "mv").await.and(Err(error.into()))
             }
-            renamed => renamed.map_err(anyhow::Error::from),
+            Err(RemoteError::CrossShare { .. }) => {
+                let target = Target { live: home, leftovers: &Leftovers::default(), reporter: terminal };
+                let moved = Box::pin(move_across(target, source, &home.path_after_move(source, to).await?)).await;
+                target.leftovers.remove(terminal).await;
+                moved
+            }
+            renamed => renamed.map(drop).map_err(anyhow::Error::from),
         };
-        moved.extend(failures.check(renamed)?.map(|path| (name, PathBuf::from(path))));
+        moved.extend(failures.check(renamed)?.map(|()| name));
     }
-    failures.finish().map(|()| moved.into_values().collect())
+    failures.finish()
 }

@@ -1,9 +1,9 @@
 //! Prints errors, and chooses the exit code.
 
-use crate::library::{ErrorKind, engine_kind};
+use kfs_base::print::PrintError;
 use kfs_engines::transfer::UnreadableSource;
+use kfs_library::{ErrorKind, engine_kind};
 use proto::keys::KeyFileError;
-use proto::print::PrintError;
 use std::io;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -37,8 +37,8 @@ pub fn print(error: &anyhow::Error) {
     let (kind, code) = classify(error);
     IS_MIXED.fetch_or(*FIRST_CODE.get_or_init(|| code) != code, Ordering::Relaxed);
     match IS_JSON.load(Ordering::Relaxed) {
-        true => proto::errln!("{}", serde_json::json!({ "kind": kind, "message": format!("{error:#}") })),
-        false => proto::errln!("kfs: {error:#}"),
+        true => kfs_base::errln!("{}", serde_json::json!({ "kind": kind, "message": format!("{error:#}") })),
+        false => kfs_base::errln!("kfs: {error:#}"),
     }
 }
 

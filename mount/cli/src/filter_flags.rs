@@ -2,10 +2,10 @@
 
 use super::failure::Usage;
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::shown;
 use kfs_engines::transfer::Filter;
 use kfs_engines::transfer::exclude::Pattern;
 use kfs_sys::rate::parse_size_with_unit;
-use kfs_sys::text::shown;
 use proto::Time;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -73,7 +73,8 @@ impl FilterFlags {
 
 /// Takes the files of rsync and rclone too, unless they have rules that include.
 fn read_patterns(file: &Path) -> Result<Vec<Pattern>> {
-    let text = proto::text::read(proto::text::open_or_stdin(file)?, MAX_PATTERN_FILE_BYTES)?;
+    let text = kfs_base::text::read(kfs_base::text::open_or_stdin(file)?, MAX_PATTERN_FILE_BYTES)?;
+    ensure!(!text.contains('\0'), "it contains NUL bytes; save it as UTF-8");
     let parse = |line: &str| {
         ensure!(!line.starts_with('!'), "{NO_EXCEPTIONS}");
         parse_exclusion(line)

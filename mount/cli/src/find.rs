@@ -10,12 +10,12 @@ use clap::Args;
 use delete::Match;
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
+use kfs_base::escape::shown;
+use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
 use kfs_engines::remote::{Child, Entry, RemoteError, Tree, Visited, is_generated, walk};
 use kfs_engines::report::Failures;
-use kfs_sys::text::shown;
 use proto::message::FileKind;
-use proto::print::PrintError;
 use proto::{Ino, Name, Time};
 use std::cmp::Ordering;
 use std::ffi::{CString, OsStr, OsString};
@@ -118,11 +118,12 @@ impl FindArgs {
 
     pub async fn search(&self, tree: &Tree, paths: &[OsString]) -> Result<()> {
         let newer = if let Some(path) = &self.newer { Some(tree.open(path).await?.attr.mtime) } else { None };
-        let (terminal, now) = (Terminal::default(), chrono::Utc::now().timestamp_nanos_opt().unwrap_or(i64::MAX));
+        let terminal = Terminal::default();
+        let now = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
         let (failures, mut roots, mut entries) =
             (&Failures::new(&terminal), Vec::new(), std::pin::pin!(tree.open_all(paths)));
         while let Some(entry) = entries.next().await {
-            roots.extend(failures.check(entry)?.map(|listed| (Child { listed, is_share_link: false }, None, 0)));
+            roots.extend(failures.check(entry)?.map(|listed| (Child::from(listed), None, 0)));
         }
         let visit = |(child, place, depth): (Child, Option<(Ino, Name)>, usize)| async move {
             let Some(entry) = failures.check(child.open().await)? else { return anyhow::Ok(Visited::leaf(None)) };
@@ -157,7 +158,7 @@ impl FindArgs {
             Ok(())
         };
         walk(roots, &ProgressBar::hidden(), visit, emit).await?;
-        let deleted = delete::delete(matches, failures, &terminal).await?;
+        let deleted = delete::delete(tree, matches, failures).await?;
         deleted.iter().filter(|_| self.print || self.print0 || self.json).try_for_each(print)?;
         std::io::stdout().flush().map_err(PrintError::from)?;
         failures.finish()

@@ -1,11 +1,10 @@
 //! `kfs flush`: waits until all changes of a mount or synced folder are durable.
 
-use super::displaced;
 use crate::location::Origin;
 use anyhow::{Context, Result, anyhow, ensure};
+use kfs_base::escape::shown;
 use kfs_sync::status;
 use kfs_sys::control::{self, Connection, Hello};
-use kfs_sys::text::shown;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -14,13 +13,10 @@ use std::time::{Duration, Instant};
 /// Caps `--timeout`, so that the deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The least time for the check of the shares, which follows the flush.
-const MIN_CHECK_TIME: Duration = Duration::from_secs(2);
-
 #[derive(clap::Args)]
 pub(super) struct FlushArgs {
     /// Exit with 1 after this long, such as 30s or 1h.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = proto::config::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = kfs_config::parse_duration)]
     timeout: Duration,
     /// A mount or a synced folder, or a path in one. A folder whose sync is not running is synced once.
     dir: PathBuf,
@@ -42,8 +38,7 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     let target = found.recv_timeout(timeout).ok().context("timed out while looking for its mount; see `kfs status`")?;
     // Join the thread, because loading a configuration may set environment variables, which needs a single thread.
     let _ = finder.join();
-    let time_left = || deadline.saturating_duration_since(Instant::now()).max(MIN_CHECK_TIME);
-    let displaced = match target? {
+    match target? {
         Target::Mount(mut mount) => {
             // Reconnect after a wait, because the mount closes idle connections.
             let hello = mount.hello().clone();
@@ -51,17 +46,14 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
                 *mount = control::connect_for(hello.mount.mountpoint())?;
             }
             mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))?;
-            let dir = hello.mount.mountpoint();
-            displaced::in_mount(*mount, time_left()).or_else(|| displaced::with_own_login(dir, time_left()))
         }
         Target::Folder(dir) => {
             if !status::flush::ask(&dir, deadline)? {
-                super::sync::flush(dir.clone(), deadline)?;
+                super::sync::flush(dir, deadline)?;
             }
-            displaced::in_folder(&dir, time_left()).or_else(|| displaced::with_own_login(&dir, time_left()))
         }
-    };
-    displaced::refuse(&displaced.unwrap_or_default())
+    }
+    Ok(())
 }
 
 /// Flushes the earlier mounts of this directory that still serve open files. Returns whether there were any.

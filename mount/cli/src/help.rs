@@ -82,7 +82,8 @@ kfs snapshot delete before-cleanup
 kfs history
 kfs history retention 30d
 kfs history purge /docs/passwords.txt
-kfs share --rw /project bob
+kfs share --rw /project bob carol
+kfs share /project --limit 15G
 kfs share --adopt /project
 kfs shares
 kfs unshare /project bob
@@ -145,8 +146,8 @@ fn examples(name: &str) -> Vec<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Args;
-    use crate::cli::shell::syntax::words;
+    use crate::Args;
+    use crate::shell::syntax::words;
     use clap::CommandFactory;
 
     #[test]
@@ -172,7 +173,7 @@ mod tests {
     fn every_example_parses() {
         for line in EXAMPLES.trim().lines() {
             let words = words(line.split(" | ").next().unwrap().as_bytes(), &['"']).unwrap();
-            let parsed = decorate(Args::command()).try_get_matches_from(crate::cli::find::with_long_flags(words));
+            let parsed = decorate(Args::command()).try_get_matches_from(crate::find::with_long_flags(words));
             assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());
         }
     }

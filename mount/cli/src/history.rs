@@ -11,9 +11,9 @@ pub(super) use versions::print_deleted;
 
 use super::connection;
 use crate::location::Location;
+use kfs_base::escape::shown;
 use kfs_client::connect::Access;
 use kfs_engines::history::glob;
-use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::slice::from_ref;
 
@@ -54,7 +54,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
             connection::read(Location::find(&access, &[path])?, async |home, paths| {
                 for path in glob::expand(home, paths, &[None]).await? {
                     if !json && path != paths[0] {
-                        proto::outln!("{}:", shown(&path))?;
+                        kfs_base::outln!("{}:", shown(&path))?;
                     }
                     versions::print(home, &path, json, author).await?;
                 }

@@ -1,13 +1,12 @@
 //! The command line of `kfs`: flags, prompts, printing and exit codes. The inner crates do the work.
 
 mod account;
-mod author;
 mod autostart;
 mod bench;
 mod compare;
 mod connection;
 mod copy;
-mod displaced;
+mod dev;
 mod doctor;
 mod edit;
 mod failure;
@@ -17,9 +16,9 @@ mod flush;
 mod help;
 mod history;
 mod list;
+mod location;
 mod other_tools;
 mod own_files;
-mod python;
 mod read;
 mod recover;
 mod remove;
@@ -39,6 +38,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::with_remote;
 use read::WithAt;
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.";
@@ -113,14 +113,29 @@ enum Command {
     Bench(bench::BenchArgs),
 }
 
+/// Runs `kfs`, `kfs-mount`, or the helper for mount(8) or umount(8), depending on the program's name. Both binaries
+/// call this function, so a link with another name provides any of these programs.
+pub fn main() -> ExitCode {
+    // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
+    unsafe { kfs_config::ticket_cache::enable() };
+    kfs_config::enable_reloading();
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let name = args.first().map(Path::new).and_then(Path::file_name);
+    let is_kfs = name.is_some_and(|name| name == "kfs") && kfs_sys::helper::called_as(&args).is_none();
+    if is_kfs { run(args) } else { kfs_daemon::program::main(args) }
+}
+
 /// Runs `kfs` with these arguments, the program's name first. Exit codes: 0
-/// done, 1 failed with a reason on stderr, 2 wrong usage. `cli/failure.rs` has the detailed ones.
-pub fn main(args: Vec<OsString>) -> ExitCode {
-    if let Some(code) = server::cli::manuals::generate_if_requested(&args, &[command, crate::program::Args::command]) {
+/// done, 1 failed with a reason on stderr, 2 wrong usage. `failure.rs` has the detailed ones.
+fn run(args: Vec<OsString>) -> ExitCode {
+    if let Some(code) =
+        server::cli::manuals::generate_if_requested(&args, &[command, kfs_daemon::program::Args::command])
+    {
         return code;
     }
-    if let Some(code) = python::run_if_requested(&args) {
-        return code;
+    // This command bypasses the main parser, which would offer it in completions.
+    if args.get(1).is_some_and(|name| name == "serve-python") {
+        return failure::conclude(kfs_library::python::serve(&args[1..]), false);
     }
     let args = match parse(args) {
         Ok(args) => args,

@@ -2,22 +2,24 @@
 
 use super::terminal::Terminal;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use indicatif::{BinaryBytes, ProgressBar};
+use kfs_base::escape::{printable, shown};
+use kfs_base::outln;
 use kfs_client::connect::Access;
-use kfs_engines::remote::place::{Place, shown_mode};
-use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_moved, join, names, walk};
+use kfs_engines::history::author;
+use kfs_engines::remote::place::{Place, may_link_to_share, shown_mode};
+use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_moved, join, names, pipeline, walk};
 use kfs_engines::report::Failures;
-use kfs_sys::text::{printable, shown};
-use proto::message::{Attr, FileKind, Owner};
-use proto::{Ino, Time, outln};
+use proto::message::{Attr, Author, FileKind, Listed, Owner};
+use proto::{Ino, Time};
 use serde_json::json;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 const VIRTUAL_INO: Ino = Ino(0);
-const LINKS_IN_FLIGHT: usize = 64;
 
 #[derive(clap::Args)]
 pub(super) struct LsArgs {
@@ -28,9 +30,6 @@ pub(super) struct LsArgs {
     /// List deleted names that `kfs undelete` can bring back.
     #[arg(long, conflicts_with_all = ["at", "no_glob", "recursive", "by_time", "by_size", "reverse"])]
     pub deleted: bool,
-    /// With --deleted: show the user and device that deleted each name.
-    #[arg(long, requires = "deleted", conflicts_with = "at")]
-    pub author: bool,
     /// Remote paths or patterns.
     /// [default: /; with --at or --deleted in a mount or synced folder, the working directory]
     pub paths: Vec<OsString>,
@@ -55,7 +54,7 @@ pub(super) struct Format {
     /// Also list what an interrupted `kfs share` has left. Other dot files are always listed.
     #[arg(short, long)]
     pub all: bool,
-    /// List subdirectories and shared folders too.
+    /// List subdirectories too. This enters /Shared only if you name it.
     #[arg(short = 'R', long)]
     pub recursive: bool,
     /// Sort by modification time, newest first.
@@ -67,6 +66,9 @@ pub(super) struct Format {
     /// Reverse the order.
     #[arg(short, long)]
     pub reverse: bool,
+    /// Show the user and device that last wrote each file, or that deleted it.
+    #[arg(long)]
+    pub author: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     pub json: bool,
@@ -87,9 +89,12 @@ pub(super) struct StatArgs {
 /// A name or path to print.
 type Row = (Vec<u8>, Attr);
 
+/// Who last wrote each row, by its name.
+type Authors = BTreeMap<Vec<u8>, Author>;
+
 /// Where the rows of one path come from.
 enum Listing {
-    File(Attr),
+    File(Tree, Attr),
     /// The rows that lead to shares, and the stored directory if there is one.
     Directory(Vec<Row>, Option<(Tree, Ino)>),
 }
@@ -102,38 +107,39 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
     let list = async |(path, known): (OsString, Option<(Tree, Ino)>)| {
         let listing = if known.is_some() { Listing::Directory(Vec::new(), known) } else { open(tree, &path).await? };
         let (mut rows, dir) = match listing {
-            // This is a link to a share that is gone, and its directory has listed it.
-            Listing::File(Attr { kind: FileKind::Symlink, .. }) if !paths.contains(&path) => {
-                return Ok(Visited::leaf(None));
+            Listing::File(tree, attr) => {
+                let rows = vec![(path.into_encoded_bytes(), attr)];
+                let authors = format.authors(Some(&tree), None, &rows).await?;
+                return Ok(Visited::leaf(Some((None, rows, authors))));
             }
-            Listing::File(attr) => return Ok(Visited::leaf(Some((None, vec![(path.into_encoded_bytes(), attr)])))),
             Listing::Directory(rows, dir) => (rows, dir),
         };
         if let Some((tree, ino)) = &dir {
-            match tree.scan(*ino, |entry| rows.push((entry.name.as_bytes().to_vec(), entry.attr))).await {
+            let mut links = Vec::new();
+            match tree.scan(*ino, |entry| add_row(entry, &mut rows, &mut links)).await {
                 // It was removed after it was found.
                 Err(RemoteError::NotFound { .. }) => return Ok(Visited::leaf(None)),
                 scanned => scanned?,
             }
+            rows.extend(link_rows(tree, &path, links, format).await?);
         }
         rows.retain(|(name, _)| format.all || !is_moved(name));
         rows.sort_by(|a, b| format.compare(a, b));
-        let is_share_link = async |(_, attr): &Row| anyhow::Ok(format.recursive && tree.is_share_link(attr).await?);
-        let links: Vec<bool> = stream::iter(&rows).map(&is_share_link).buffered(LINKS_IN_FLIGHT).try_collect().await?;
         let mut children = Vec::new();
-        for ((name, attr), is_link) in rows.iter().zip(links) {
-            if is_link || format.recursive && attr.kind == FileKind::Dir {
-                let stored = dir.as_ref().filter(|_| !is_link && attr.ino != VIRTUAL_INO);
+        for (name, attr) in rows.iter().filter(|(_, attr)| format.recursive && attr.kind == FileKind::Dir) {
+            if dir.is_none() || attr.ino != VIRTUAL_INO {
+                let stored = dir.as_ref().filter(|(_, dir)| dir.namespace() == attr.ino.namespace());
                 children.push((join(&path, OsStr::from_bytes(name)), stored.map(|(tree, _)| (tree.clone(), attr.ino))));
             }
         }
-        anyhow::Ok(Visited { output: Some((Some(path), rows)), children })
+        let authors = format.authors(dir.as_ref().map(|(tree, _)| tree), Some(&path), &rows).await?;
+        anyhow::Ok(Visited { output: Some((Some(path), rows, authors)), children })
     };
     let terminal = Terminal::default();
     let failures = Failures::new(&terminal);
     let visit = async |node| anyhow::Ok(failures.check(list(node).await)?.unwrap_or(Visited::leaf(None)));
     let mut had_heading: Option<bool> = None;
-    let emit = |(dir, rows): (Option<OsString>, Vec<Row>)| {
+    let emit = |(dir, rows, authors): (Option<OsString>, Vec<Row>, Authors)| {
         if !format.json && had_heading.replace(dir.is_some()).is_some_and(|had| had || dir.is_some()) {
             outln!("")?;
         }
@@ -141,8 +147,10 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
             outln!("{}:", shown(dir))?;
         }
         rows.iter().try_for_each(|(name, attr)| match &dir {
-            Some(dir) if format.json => format.print(None, join(dir, OsStr::from_bytes(name)).as_bytes(), attr),
-            _ => format.print(None, name, attr),
+            Some(dir) if format.json => {
+                format.print(None, join(dir, OsStr::from_bytes(name)).as_bytes(), attr, authors.get(name))
+            }
+            _ => format.print(None, name, attr, authors.get(name)),
         })
     };
     let roots = if format.has_order() { sorted(tree, paths, format, &failures).await? } else { paths.to_vec() };
@@ -170,29 +178,53 @@ async fn sorted(
 }
 
 async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<()> {
-    // Listings up to this size are sorted. Larger ones are streamed to bound memory, unless a flag asks for an order.
+    // Listings up to this size are sorted. Larger ones are streamed to bound memory, unless a flag needs all rows.
     const SORTED_ENTRIES: usize = 100_000;
     let (mut rows, dir) = match open(tree, path).await? {
-        Listing::File(attr) => return format.print(None, path.as_bytes(), &attr),
+        Listing::File(tree, attr) => {
+            let authors = format.authors(Some(&tree), None, &[(path.as_bytes().to_vec(), attr.clone())]).await?;
+            return format.print(None, path.as_bytes(), &attr, authors.get(path.as_bytes()));
+        }
         Listing::Directory(rows, dir) => (rows, dir),
     };
-    if let Some((tree, ino)) = dir {
+    if let Some((tree, ino)) = &dir {
         let mut is_streaming = false;
-        tree.each_entry(ino, |entry| {
+        let mut links = Vec::new();
+        tree.each_entry(*ino, |entry| {
             if format.all || !is_moved(entry.name.as_bytes()) {
-                rows.push((entry.name.as_bytes().to_vec(), entry.attr));
+                add_row(entry, &mut rows, &mut links);
             }
-            is_streaming |= rows.len() > SORTED_ENTRIES && !format.has_order();
+            is_streaming |= rows.len() > SORTED_ENTRIES && !format.has_order() && !format.author;
             if is_streaming {
-                rows.drain(..).try_for_each(|(name, attr)| format.print(Some(path), &name, &attr))
+                rows.drain(..).try_for_each(|(name, attr)| format.print(Some(path), &name, &attr, None))
             } else {
                 Ok(())
             }
         })
         .await?;
+        rows.extend(link_rows(tree, path, links, format).await?);
     }
     rows.sort_by(|a, b| format.compare(a, b));
-    rows.iter().try_for_each(|(name, attr)| format.print(Some(path), name, attr))
+    let authors = format.authors(dir.as_ref().map(|(tree, _)| tree), Some(path), &rows).await?;
+    rows.iter().try_for_each(|(name, attr)| format.print(Some(path), name, attr, authors.get(name)))
+}
+
+/// Sets aside the symlinks that may be shared folders.
+fn add_row(entry: Listed, rows: &mut Vec<Row>, links: &mut Vec<Listed>) {
+    if may_link_to_share(&entry.attr) {
+        links.push(entry)
+    } else {
+        rows.push((entry.name.as_bytes().to_vec(), entry.attr))
+    }
+}
+
+async fn link_rows(tree: &Tree, dir: &OsStr, links: Vec<Listed>, format: Format) -> Result<Vec<Row>, RemoteError> {
+    let children = tree.classify(dir, links).await?;
+    let described = match format.long || format.json || format.has_order() {
+        true => tree.describe(children).await?,
+        false => children.into_iter().map(|(name, child)| (name, child.closed_attr())).collect(),
+    };
+    Ok(described.into_iter().map(|(name, attr)| (name.as_bytes().to_vec(), attr)).collect())
 }
 
 async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
@@ -207,7 +239,7 @@ async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
     }
     let Entry { tree, attr, .. } = opened?;
     if attr.kind != FileKind::Dir {
-        return Ok(Listing::File(attr));
+        return Ok(Listing::File(tree, attr));
     }
     let rows = Vec::from_iter(shares?.map(|name| (name.as_bytes().to_vec(), virtual_dir(attr.clone()))));
     Ok(Listing::Directory(rows, Some((tree, attr.ino))))
@@ -224,18 +256,51 @@ impl Format {
         if self.reverse { order.reverse() } else { order }
     }
 
-    /// Without `dir`, JSON takes `name` for the whole path.
-    fn print(self, dir: Option<&OsStr>, name: &[u8], attr: &Attr) -> anyhow::Result<()> {
-        let line = match self {
-            Format { json: true, .. } => {
-                let own = OsStr::from_bytes(name);
-                with_path(to_json(name, attr), &dir.map_or(own.to_owned(), |dir| join(dir, own))).to_string()
-            }
-            Format { long: true, .. } => long_line(name, attr, self),
-            _ => printable(name),
+    /// With --author, looks up all rows at once. `tree` is `None` for a directory that only lists shares.
+    async fn authors(self, tree: Option<&Tree>, dir: Option<&OsStr>, rows: &[Row]) -> anyhow::Result<Authors> {
+        let Some(tree) = tree.filter(|_| self.author) else { return Ok(Authors::new()) };
+        if !tree.is_past() {
+            // Authors come with versions, and the newest change has no version until a mark shows it.
+            tree.session.mark_now().await?;
+        }
+        let find = async |(name, attr): &Row| {
+            anyhow::Ok(last_writer(tree, &row_path(dir, name), attr).await?.map(|author| (name.clone(), author)))
         };
-        Ok(outln!("{line}")?)
+        let stored = rows.iter().filter(|(_, attr)| attr.ino.namespace() == tree.root.namespace());
+        Ok(pipeline(stored.map(&find)).await?.into_iter().flatten().collect())
     }
+
+    fn print(self, dir: Option<&OsStr>, name: &[u8], attr: &Attr, written_by: Option<&Author>) -> anyhow::Result<()> {
+        if self.json {
+            let mut object = with_path(to_json(name, attr), &row_path(dir, name));
+            if self.author {
+                object["author"] = author::to_json(written_by);
+            }
+            return Ok(outln!("{object}")?);
+        }
+        let by = if self.author { format!("{:<16} ", author::label(written_by)) } else { String::new() };
+        Ok(outln!("{by}{}", if self.long { long_line(name, attr, self) } else { printable(name) })?)
+    }
+}
+
+/// Without `dir`, `name` is the whole path.
+fn row_path(dir: Option<&OsStr>, name: &[u8]) -> OsString {
+    let own = OsStr::from_bytes(name);
+    dir.map_or(own.to_owned(), |dir| join(dir, own))
+}
+
+/// The author of the first version of `path` that has the content of `attr`.
+async fn last_writer(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<Option<Author>, RemoteError> {
+    let mut position = Some(attr.version);
+    while let Some(from) = position {
+        let (versions, next) = tree.versions(path, from).await?;
+        let found = versions.into_iter().find(|it| it.attr.ino == attr.ino && it.attr.version >= attr.version);
+        if let Some(version) = found {
+            return Ok(version.authors.written_by);
+        }
+        position = next;
+    }
+    Ok(None)
 }
 
 /// The attributes shown for `/Shared` and the entries that lead to a share.
@@ -322,10 +387,7 @@ fn permissions(mode: u32) -> String {
 
 /// Formats a time as RFC 3339 in UTC, to the second. A time outside the calendar's range prints as seconds since 1970.
 pub(super) fn format_utc(time: Time) -> String {
-    match chrono::DateTime::from_timestamp(time.secs, time.nanos) {
-        Some(date) => date.to_rfc3339_opts(chrono::SecondsFormat::Secs, true),
-        None => format!("@{}", time.secs),
-    }
+    jiff::Timestamp::from_second(time.secs).map_or_else(|_| format!("@{}", time.secs), |time| time.to_string())
 }
 
 pub(super) fn with_path(mut object: serde_json::Value, path: &OsStr) -> serde_json::Value {

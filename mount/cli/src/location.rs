@@ -11,15 +11,15 @@ pub use origin::Origin;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
+use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, Login, load_config};
+use kfs_config::Config;
 use kfs_engines::remote::relay::Relay;
 use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, RemoteError, Tree};
 use kfs_engines::report::Reporter;
-use kfs_sys::text::shown;
 use kfs_sys::{control, mountinfo};
 use proto::Position;
-use proto::config::Config;
 use spelling::Intent;
 use std::cell::OnceCell;
 use std::ffi::{OsStr, OsString};
@@ -173,21 +173,28 @@ impl Location {
                 // A running sync would apply its own timeout, and exits if a change removes its root.
                 if self.access.timeout.is_none()
                     && let Intent::Read = self.intent
-                    && let Some((stream, machine_version)) = kfs_sync::status::relay::connect(dir)
+                    && let Some(stream) = kfs_sync::status::relay::connect(dir)
                 {
-                    return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
+                    return Ok(Box::pin(relayed(stream, self.intent, self.access.timeout)));
                 }
                 log_in_with(self.config()?)?
             }
             Some(Origin::Mount(mount)) => {
                 let me = rustix::process::geteuid();
                 if !me.is_root() && mount.user_id() != Some(me.as_raw()) {
-                    return account::connect(mount, &self.access);
+                    return account::connect(mount, &self.access, "belongs to root");
                 }
-                let stream = control::connect_for(&mount.mountpoint)?.into_relay();
-                let (stream, machine_version) = stream
-                    .context("cannot use the mount's login; mount again with this version of kfs, or pass --brokers")?;
-                return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
+                let connection = control::connect_for(&mount.mountpoint)?;
+                if !connection.hello().is_this_release() {
+                    let why = format!(
+                        "runs another release of kfs until you run `kfs-mount --replace {}`",
+                        quoted(&mount.mountpoint)
+                    );
+                    return account::connect(mount, &self.access, &why);
+                }
+                let stream =
+                    connection.into_relay().context("cannot use the mount's login; pass --brokers and --user")?;
+                return Ok(Box::pin(relayed(stream, self.intent, self.access.timeout)));
             }
         };
         Ok(Box::pin(async { Ok(Tree::clone(&*login.await?)) }))
@@ -258,13 +265,8 @@ pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
-/// Reads through the login of a mount or sync.
-pub async fn borrow_login(stream: UnixStream, machine_version: u32) -> Result<Tree> {
-    relayed(stream, machine_version, Intent::Read, None).await
-}
-
-async fn relayed(stream: UnixStream, machine_version: u32, intent: Intent, timeout: Option<Duration>) -> Result<Tree> {
-    let relay = Relay::start(stream, machine_version, timeout)?;
+async fn relayed(stream: UnixStream, intent: Intent, timeout: Option<Duration>) -> Result<Tree> {
+    let relay = Relay::start(stream, timeout)?;
     // A change is planned in its own session, where a lookup recalls what the mount has not sent yet.
     if let Intent::Read = intent {
         relay.borrow_session().await?;

@@ -60,7 +60,7 @@ mod tests {
 
     fn error_of(words: &[&str]) -> String {
         let words = Vec::from_iter(["kfs"].iter().chain(words).map(OsString::from));
-        crate::cli::parse(words).err().map(|error| error.to_string()).unwrap_or_default()
+        crate::parse(words).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]

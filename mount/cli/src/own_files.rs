@@ -1,10 +1,10 @@
 //! Lists the local files that transfers leave alone.
 
-use crate::program::journal_dir;
 use kfs_client::connect::logins_dir;
+use kfs_config::{Config, SECRET_PROPERTIES};
+use kfs_daemon::program::journal_dir;
 use kfs_engines::transfer::STANDARD;
 use kfs_engines::transfer::own_files::{Kind, OwnFiles};
-use proto::config::{Config, SECRET_PROPERTIES};
 use std::path::{Path, PathBuf};
 
 /// The ends of the Kafka properties that name a secret file.
@@ -33,7 +33,7 @@ fn secret_files(config: &Config) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::config::Options;
+    use kfs_config::Options;
 
     #[test]
     fn a_configuration_is_secret_only_with_a_password() {

@@ -8,18 +8,20 @@ mod tree;
 mod versions;
 
 use super::list::format_utc;
-use crate::program::journal_dir;
 use anyhow::Context;
+use kfs_base::escape::printable;
+use kfs_base::outln;
+use kfs_base::print;
+use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
 use kfs_client::keyring::Keyring;
 use kfs_client::{Conflict, ContentKeys, JournalConfig, Links, describe, set_aside};
+use kfs_daemon::program::journal_dir;
 use kfs_engines::remote::Remote;
 use kfs_routing::journals::settle;
-use kfs_sys::text::printable;
 use proto::chunk::ValuePurpose;
 use proto::message::{FileKind, NewInode, Op, Upload};
-use proto::print::{self, PrintError};
-use proto::{Ino, Time, outln};
+use proto::{Ino, Time};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Arguments;
@@ -60,12 +62,12 @@ impl Change {
 
 pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
     let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
-    let shares = remote.client.shares().await?;
+    let shares = remote.client.account().shares().await?;
     for share in shares.iter().filter(|share| share.role.is_none()) {
         match settle(&remote.client, share, &JournalConfig::new(journals.clone(), 0)).await {
             Ok(None) => {}
-            Ok(Some(unsaved)) => proto::errln!("kfs: {unsaved}"),
-            Err(error) => proto::errln!("kfs: {error}"),
+            Ok(Some(unsaved)) => kfs_base::errln!("kfs: {unsaved}"),
+            Err(error) => kfs_base::errln!("kfs: {error}"),
         }
     }
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;
@@ -76,7 +78,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
             Ok(Some((saved, origin))) => {
                 if let Some(notice) = &saved.damage {
                     damaged += 1;
-                    proto::errln!("kfs: {notice}");
+                    kfs_base::errln!("kfs: {notice}");
                 }
                 let namespace = origin.share.map(|share| share.namespace);
                 let (_, found) = changes.entry(namespace).or_insert((origin, BTreeMap::new()));
@@ -92,19 +94,19 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
             Ok(None) => sealed += 1,
             Err(error) => {
                 failed += 1;
-                proto::errln!("kfs: cannot read {}: {error}", path.display());
+                kfs_base::errln!("kfs: cannot read {}: {error}", path.display());
             }
         }
     }
     if sealed > 0 {
-        proto::errln!(
+        kfs_base::errln!(
             "kfs: skipped {sealed} conflicts that are encrypted with another user's keys or with earlier keys"
         );
     }
     if changes.is_empty() && failed == 0 {
         outln!("no {}conflicts are saved in {}", if sealed > 0 { "other " } else { "" }, journals.display())?;
         if kfs_client::unheld_journals(&journals).is_ok_and(|left| !left.is_empty()) {
-            proto::errln!(
+            kfs_base::errln!(
                 "kfs: an ended mount has left a journal there; mount again to replay it, and repeat this command"
             );
         }
@@ -120,7 +122,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         if origin.share.is_none()
             && let Err(error) = paths::complete(&remote.client, &mut changes).await
         {
-            proto::errln!("kfs: cannot ask the server for missing paths ({error}); using inode numbers instead");
+            kfs_base::errln!("kfs: cannot ask the server for missing paths ({error}); using inode numbers instead");
         }
         match &args.to {
             Some(to) => failed += write(&to.join(&dir), origin.keys, &changes)?,
@@ -166,7 +168,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
         }
         Err(error) => {
             missing += 1;
-            proto::errln!("kfs: cannot recover inode {}: {error:#}", ino.0);
+            kfs_base::errln!("kfs: cannot recover inode {}: {error:#}", ino.0);
             Ok(())
         }
     };

@@ -7,12 +7,12 @@ use super::terminal::Terminal;
 use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
+use kfs_base::escape::shown;
 use kfs_client::connect::Access;
 use kfs_engines::remote::{Advised, Pattern, RemoteError, Removal, Removed, Selection, Tree};
 use kfs_engines::report::{Failures, Reporter, Work};
 use kfs_engines::transfer::exclude::Root;
 use kfs_engines::transfer::{Action, Change, Filter};
-use kfs_sys::text::shown;
 use proto::message::Attr;
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -131,18 +131,8 @@ impl Remover<'_> {
 
     fn report(&self, path: &OsStr, removed: Removed) {
         let is_dir = matches!(removed, Removed::Dir);
-        match removed {
-            Removed::Failed(error) => return self.failures.add(error.into()),
-            Removed::SkippedShare => {
-                return self
-                    .terminal
-                    .notice(format!("skipped {}: it is a share; name it to remove files in it", shown(path)));
-            }
-            Removed::Link(share) => self.terminal.notice(format!(
-                "{} only the link to {share}, not its files or members; `kfs unshare --delete` deletes a share",
-                if self.args.dry_run { "would remove" } else { "removed" }
-            )),
-            Removed::File | Removed::Dir => {}
+        if let Removed::Failed(error) = removed {
+            return self.failures.add(error.into());
         }
         self.has_removed.set(true);
         if self.args.verbose || self.args.dry_run {

@@ -1,27 +1,29 @@
 //! `kfs share`, `unshare`, `leave`, `rekey` and `shares`.
 
+use super::connection;
 use super::terminal::Terminal;
-use super::{connection, displaced};
 use crate::location::Location;
-use crate::program::journal_dir;
 use anyhow::{Context, Result};
+use indicatif::BinaryBytes;
+use kfs_base::outln;
 use kfs_client::connect::Access;
+use kfs_daemon::program::journal_dir;
 use kfs_engines::history::original;
 use kfs_engines::remote::place::{path_of, share_path};
 use kfs_engines::remote::{Tree, pipeline};
 use kfs_engines::shares::members::{self, Grant};
-use kfs_engines::shares::{Resets, make_primary, places};
+use kfs_engines::shares::{Resets, folder, is_own};
 use proto::keys::ShareSecret;
-use proto::message::{Member, Role, UserName};
-use proto::{Name, NamespaceId, outln};
+use proto::message::{Member, Role, ShareChange, ShareInfo, UserName};
+use proto::{Name, NamespaceId};
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Share a folder with a user, change the user's access, or transfer a share.
+    /// Share a folder with users, change their access, or limit or transfer a share.
     Share(ShareArgs),
     /// End a user's access to a shared folder.
     Unshare {
@@ -73,22 +75,28 @@ pub(super) enum Command {
 pub(super) struct ShareArgs {
     #[command(flatten)]
     access: Access,
-    /// Let the user change the folder [default: read-only].
+    /// Let the users change the folder [default: read-only].
     #[arg(long)]
     rw: bool,
-    /// Make this user the share's owner. It keeps its path, history and members, and you keep read-write access.
-    #[arg(long, value_parser = UserName::new, value_name = "USER", conflicts_with_all = ["member", "rw", "name"])]
+    /// The most that the share may hold, such as 15G, or `none`.
+    #[arg(long, value_parser = parse_limit, value_name = "SIZE", conflicts_with_all = ["transfer", "primary", "accept", "adopt"])]
+    limit: Option<ShareChange>,
+    /// After a server restore, let the members of PATH, or of all your shares, in again.
+    #[arg(long, conflicts_with_all = ["members", "rw", "limit", "name", "transfer", "primary", "accept", "adopt", "fingerprint"])]
+    confirm: bool,
+    /// Make this user the share's owner. It keeps its path, whole history and members, and you keep read-write access.
+    #[arg(long, value_parser = UserName::new, value_name = "USER", conflicts_with_all = ["members", "rw", "name"])]
     transfer: Option<UserName>,
-    /// Make PATH the link that mounts with `share_dirs` show as the share's directory.
-    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint"])]
+    /// Make the symlink PATH the folder of the share that it leads to.
+    #[arg(long, conflicts_with_all = ["members", "rw", "name", "transfer", "fingerprint"])]
     primary: bool,
     /// Trust the server's key for the share at PATH, after kfs has said that it has changed or is unverified.
-    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary"])]
+    #[arg(long, conflicts_with_all = ["members", "rw", "name", "transfer", "primary"])]
     accept: bool,
-    /// Replace a share's files with those of the private directory PATH, which has taken that share's place.
-    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "primary", "accept", "fingerprint"])]
+    /// Replace the files of your share with those of the private directory PATH, which becomes its folder.
+    #[arg(long, conflicts_with_all = ["members", "rw", "transfer", "primary", "accept", "fingerprint"])]
     adopt: bool,
-    /// Confirm that a directory in a share's place deletes the share's files that it lacks.
+    /// Confirm that PATH deletes the files of an existing share that it lacks.
     #[arg(short, long)]
     yes: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
@@ -99,37 +107,21 @@ pub(super) struct ShareArgs {
     #[arg(long)]
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
-    path: OsString,
-    /// The user who gets access.
-    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept", "adopt"])]
-    member: Option<UserName>,
+    #[arg(required_unless_present = "confirm")]
+    path: Option<OsString>,
+    /// The users who get access. A new member sees no history from before joining.
+    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept", "adopt", "limit", "confirm"])]
+    members: Vec<UserName>,
 }
 
 pub(super) fn run(command: Command) -> Result<()> {
     match command {
-        Command::Share(ShareArgs { access, path, primary: true, .. }) => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                let share = path_of(&make_primary(home, &paths[0], &Terminal::default()).await?);
-                Ok(outln!(
-                    "{} is the primary link to {share}; mount again to see the change",
-                    kfs_sys::text::shown(&paths[0])
-                )?)
-            })
+        Command::Share(args) => {
+            let name =
+                args.name.as_ref().map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
+            let location = Location::find(&args.access, args.path.as_slice())?;
+            connection::change(location, async |home, paths| share(home, paths, args, name).await)
         }
-        Command::Share(ShareArgs { access, path, accept: true, fingerprint, .. }) => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                let share = members::accept(home, &paths[0], fingerprint).await?;
-                outln!("this machine trusts the key of {}", path_of(&share))?;
-                show_key(home, share.namespace).await
-            })
-        }
-        Command::Share(ShareArgs { access, path, adopt: true, yes, .. }) => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
-                let share = members::adopt(home, &paths[0], &Terminal::default().with_yes(yes)).await?;
-                Ok(outln!("{} is shared as {}", kfs_sys::text::shown(&paths[0]), path_of(&share))?)
-            })
-        }
-        Command::Share(args) => share(args),
         Command::Unshare { access, path, member, yes, delete: _ } => {
             connection::change(Location::find(&access, &[path])?, async |home, paths| {
                 unshare(home, &paths[0], member, yes).await
@@ -156,22 +148,71 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, yes, .. }: ShareArgs) -> Result<()> {
+async fn share(home: &Tree, paths: &[OsString], args: ShareArgs, name: Option<Name>) -> Result<()> {
+    let ShareArgs { rw, limit, transfer, fingerprint, mut members, yes, .. } = args;
+    if args.confirm {
+        return confirm(home, paths.first().map(OsString::as_os_str)).await;
+    }
+    let (path, terminal) = (&paths[0], &Terminal::default().with_yes(yes));
+    if args.primary {
+        let share = path_of(&folder::choose(home, path).await?);
+        return Ok(outln!("{} is the folder of {share}", kfs_base::escape::shown(path))?);
+    }
+    if args.accept {
+        let share = members::accept(home, path, fingerprint).await?;
+        outln!("this machine trusts the key of {}", path_of(&share))?;
+        return show_key(home, share.namespace).await;
+    }
+    if args.adopt {
+        let share = members::adopt(home, path, name.as_ref(), terminal).await?;
+        return Ok(outln!("{} is shared as {}", kfs_base::escape::shown(path), path_of(&share))?);
+    }
+    if let Some(limit) = limit.as_ref().filter(|_| members.is_empty()) {
+        return print_limit(&members::amend(home, path, limit.clone()).await?, limit);
+    }
     let role = if rw { Role::Writer } else { Role::Reader };
-    let name = name.map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
     let state_dir = journal_dir().context("no directory for known keys; set XDG_STATE_HOME or HOME")?;
-    let member = member.or(transfer.clone()).context("name a user")?;
-    let grant = Grant { member, role, name, fingerprint, state_dir };
-    connection::change(Location::find(&access, &[path])?, async |home, paths| {
-        if transfer.is_some() {
-            let (share, key) = members::transfer(home, &paths[0], &grant, &Terminal::default()).await?;
-            let (path, fingerprint) = (path_of(&share), key.fingerprint());
-            return Ok(outln!("{} (key {fingerprint}) now owns {path}; you remain a member", key.name)?);
+    members.extend(transfer.clone());
+    let grant = Grant { members, role, limit, name, fingerprint, state_dir };
+    if transfer.is_some() {
+        let (share, key) = members::transfer(home, path, &grant, terminal).await?;
+        let (path, fingerprint) = (path_of(&share), key.fingerprint());
+        return Ok(outln!("{} (key {fingerprint}) now owns {path}; you remain a member", key.name)?);
+    }
+    let (share, keys) = members::grant(home, path, &grant, terminal).await?;
+    for key in keys {
+        outln!("shared {} with {} ({role}, key {})", path_of(&share), key.name, key.fingerprint())?;
+    }
+    grant.limit.iter().try_for_each(|limit| print_limit(&share, limit))?;
+    show_key(home, share.namespace).await
+}
+
+async fn confirm(home: &Tree, path: Option<&OsStr>) -> Result<()> {
+    let shares = members::confirm(home, path).await?;
+    if shares.is_empty() {
+        kfs_base::errln!("kfs: no member is waiting for your confirmation");
+    }
+    for share in &shares {
+        for member in share.members.iter().filter(|member| share.suspended.contains(&member.user.name)) {
+            outln!("{} has {} access to {} again", member.user.name, member.role, path_of(share))?;
         }
-        let (share, key) = members::grant(home, &paths[0], &grant, &Terminal::default().with_yes(yes)).await?;
-        outln!("shared {} with {} ({role}, key {})", path_of(&share), grant.member, key.fingerprint())?;
-        show_key(home, share.namespace).await
-    })
+    }
+    Ok(())
+}
+
+fn parse_limit(text: &str) -> Result<ShareChange, String> {
+    (text != "none").then(|| kfs_sys::rate::parse_size_with_unit(text)).transpose().map(ShareChange::Limit)
+}
+
+fn print_limit(share: &ShareInfo, change: &ShareChange) -> Result<()> {
+    match change {
+        ShareChange::Limit(Some(bytes)) => Ok(outln!("{} is limited to {}", path_of(share), BinaryBytes(*bytes))?),
+        _ => Ok(outln!("{} has no limit", path_of(share))?),
+    }
+}
+
+pub(super) fn limit_note(share: &ShareInfo) -> String {
+    share.limit_bytes.map_or_else(String::new, |bytes| format!("  limit {}", BinaryBytes(bytes)))
 }
 
 /// Uses stderr, because scripts take the only fingerprint on stdout for the member's. The command has succeeded, so a
@@ -181,7 +222,10 @@ async fn show_key(home: &Tree, share: NamespaceId) -> Result<()> {
     if let Some(share) = shares.iter().find(|listed| listed.namespace == share)
         && let Ok(key) = home.session.share_fingerprint(share).await
     {
-        proto::errln!("kfs: the key of {} is {key}; `kfs shares` must print the same for each member", path_of(share));
+        kfs_base::errln!(
+            "kfs: the key of {} is {key}; `kfs shares` must print the same for each member",
+            path_of(share)
+        );
     }
     Ok(())
 }
@@ -196,24 +240,35 @@ async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>, has_yes: b
 }
 
 async fn list(home: &Tree, as_json: bool) -> Result<()> {
-    let mut shares = home.session.shares().await?;
+    let mut shares = home.shares().await?;
     shares.sort_by_key(share_path);
     if !as_json && shares.iter().all(|share| share.role.is_none()) {
-        proto::errln!("kfs: you have no shares; create one with `kfs share PATH USER`");
+        kfs_base::errln!("kfs: you have no shares; create one with `kfs share PATH USER`");
     }
     for path in pipeline(shares.iter().map(|share| original::leftover(home, share))).await?.into_iter().flatten() {
-        proto::errln!(
+        kfs_base::errln!(
             "kfs: an interrupted `kfs share` has left the hidden copy {}; remove it with `kfs rm -r`",
-            kfs_sys::text::shown(path)
+            kfs_base::escape::shown(path)
         );
     }
     let (resets, mut problems) = (Resets::find(home, &shares).await?, BTreeSet::new());
-    let displaced = places::displaced(home).await.unwrap_or_else(|error| {
-        problems.insert(format!("cannot check whether each share still has its folder: {error:#}"));
-        Vec::new()
-    });
+    let find_folder = async |share: &ShareInfo| anyhow::Ok((share.namespace, folder::path(home, share).await?));
+    let mut folders = BTreeMap::from_iter(pipeline(shares.iter().map(&find_folder)).await?);
     for share in &shares {
         let Some(role) = share.role else { continue };
+        let folder = folders.remove(&share.namespace).flatten();
+        if folder.is_none()
+            && role == Role::Owner
+            && is_own(share, home.root)
+            && share.transferred_to.is_none()
+            && share.keeps_folder()
+        {
+            problems.insert(format!(
+                "{} has members, but no folder in your home; to give it one, run `kfs share --adopt DIR --name {}`",
+                path_of(share),
+                kfs_base::escape::quoted(OsStr::from_bytes(share.name.as_bytes()))
+            ));
+        }
         // An unfinished share may be created again, so its key is not pinned here. A lock-out has its own advice.
         let is_locked_out = role != Role::Owner && share.members.iter().any(|own| resets.is_locked_out(&own.user));
         let key =
@@ -223,14 +278,13 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             let member = |Member { user, role, .. }: &Member| {
                 json!({
                     "user": user.name, "access": role.to_string(), "fingerprint": user.fingerprint(),
-                    "locked_out": resets.is_locked_out(user),
+                    "locked_out": resets.is_locked_out(user), "suspended": share.suspended.contains(&user.name),
                 })
             };
-            let places = displaced.iter().filter(|place| place.share.namespace == share.namespace);
             let object = json!({
                 "path": String::from_utf8_lossy(&share_path(share)), "owner": share.current_owner(), "access": role.to_string(),
                 "owner_removed": share.is_owner_removed, "fingerprint": key,
-                "displaced_by": Vec::from_iter(places.map(|place| place.path.to_string_lossy())),
+                "folder": folder.as_deref().map(OsStr::to_string_lossy), "displaced_by": [], "limit_bytes": share.limit_bytes,
                 "complete": share.is_committed, "members": Vec::from_iter(share.members.iter().map(member)),
             });
             outln!("{object}")?;
@@ -244,18 +298,25 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             _ => String::new(),
         };
         let key = key.map_or_else(String::new, |key| format!("  key {key}"));
-        outln!("{}  {role}{owner}{note}{key}", path_of(share))?;
+        let folder = folder.map_or_else(String::new, |path| format!("  at {}", kfs_base::escape::shown(path)));
+        outln!("{}  {role}{owner}{note}{key}{}{folder}", path_of(share), limit_note(share))?;
         for member in share.members.iter().filter(|_| role == Role::Owner) {
             let note = if resets.is_locked_out(&member.user) { "  (locked out)" } else { "" };
-            outln!("  {:<16} {:<10} {}{note}", member.user.name.as_str(), member.role, member.user.fingerprint())?;
+            let state = if share.suspended.contains(&member.user.name) { "  (suspended)" } else { "" };
+            outln!(
+                "  {:<16} {:<10} {}{note}{state}",
+                member.user.name.as_str(),
+                member.role,
+                member.user.fingerprint()
+            )?;
         }
     }
+    problems.extend(shares.iter().filter_map(kfs_client::suspension));
     for advice in shares.iter().filter_map(members::unverified_transfer).chain(problems) {
-        proto::errln!("kfs: {advice}");
+        kfs_base::errln!("kfs: {advice}");
     }
-    displaced::warn(&displaced);
     for repair in shares.iter().filter(|_| !as_json).flat_map(|share| resets.repairs(share)) {
-        proto::errln!("kfs: {repair}");
+        kfs_base::errln!("kfs: {repair}");
     }
     Ok(())
 }

@@ -16,16 +16,15 @@ use crate::location::looks_local;
 use crate::location::spelling::Intent;
 use anyhow::{Context, Result, bail, ensure};
 use input::Input;
+use kfs_base::escape::shown;
+use kfs_base::outln;
+use kfs_base::print::PrintError;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::remote::place::{linked_path, may_link_to_share};
+use kfs_config::Config;
 use kfs_engines::remote::{Remote, RemoteError, Tree};
 use kfs_engines::transfer::{self, Uploaders, is_standard_input};
-use kfs_sys::text::shown;
 use paths::{WorkingDir, ends_with_dots, expand_home, expand_local};
-use proto::config::Config;
 use proto::message::FileKind;
-use proto::outln;
-use proto::print::PrintError;
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::path::Path;
@@ -75,11 +74,11 @@ impl Shell<'_> {
                     && !matches!(error.downcast_ref(), Some(PrintError::Closed))
                 {
                     failed += 1;
-                    proto::errln!("{error:#}");
+                    kfs_base::errln!("{error:#}");
                     if syntax::command_name(line) == "cd" {
                         ensure!(is_interactive, "cd failed, so the rest of the script did not run");
                         input.discard_typed_ahead().await?;
-                        proto::errln!("cd failed, so any lines after it did not run");
+                        kfs_base::errln!("cd failed, so any lines after it did not run");
                         break;
                     }
                 }
@@ -166,12 +165,8 @@ impl Shell<'_> {
                 ensure!(!ends_with_dots(&name), "DELETE: `.` and `..` cannot be removed; give the name");
                 let name = self.checked(&name, Intent::Change).await?;
                 let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
-                let attr = explain_error("DELETE", remote.resolve(&name).await)?;
-                let target = if may_link_to_share(&attr) { remote.readlink(attr.ino).await.ok() } else { None };
+                explain_error("DELETE", remote.resolve(&name).await)?;
                 remote.remove(&name, false).await?;
-                if let Some(share) = target.and_then(|target| linked_path(&target)) {
-                    proto::errln!("DELETE: removed only the link to {share}, not its files or members");
-                }
                 outln!("deleted {}", name.display())?;
                 Ok(())
             }

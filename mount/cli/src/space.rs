@@ -1,18 +1,20 @@
 //! `kfs du` and `kfs df`: the space that files and history take.
 
 use super::connection;
+use super::share::limit_note;
 use super::terminal::Terminal;
 use crate::location::Location;
 use anyhow::{Result, ensure};
 use indicatif::BinaryBytes;
+use kfs_base::escape::shown;
+use kfs_base::{errln, outln};
 use kfs_client::connect::Access;
+use kfs_client::reply::Statfs;
 use kfs_engines::remote::place::{is_visible, path_of, share_path};
 use kfs_engines::remote::session::Session;
-use kfs_engines::remote::{Entry, Tree, Usage, join, wrong};
+use kfs_engines::remote::{Entry, Tree, Usage, join};
 use kfs_engines::report::{Reporter, Work};
-use kfs_sys::text::shown;
-use proto::message::{HistoryRequest, HistoryUsage, Op, Outcome, Resource, Role, ShareInfo, View};
-use proto::{errln, outln};
+use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, Role, ShareInfo, View};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 
@@ -62,11 +64,8 @@ pub(super) async fn du(top: &Entry, paths: &[OsString], args: &DuArgs) -> Result
     // The released JSON of a single total has no path.
     let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && paths != args.paths;
     let progress = Terminal::default().progress(Work::Entries("listing"));
-    let (subdirs, total) = Usage::by_directory(&top.tree, &top.attr, args.max_depth.unwrap_or(0), &progress).await?;
+    let (subdirs, total) = Usage::by_directory(top, args.max_depth.unwrap_or(0), &progress).await?;
     drop(progress);
-    for share in total.omitted_shares(&top.tree).await? {
-        errln!("kfs: the total leaves out the linked share {share}; run `kfs du` on that path");
-    }
     let subdirs = subdirs.into_iter().map(|(dir, usage)| (join(&top.path, dir.as_os_str()), usage));
     for (path, usage) in subdirs.chain([(top.path.clone(), total)]) {
         let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
@@ -92,7 +91,7 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
         let history_bytes = history.status.unwrap_or_default().owner_bytes.max(history.bytes);
         if !args.json {
             let cause = match &home.session {
-                Session::Direct(client) if !client.is_limited(Resource::Bytes) => {
+                Session::Direct(client) if !client.quota().is_limited(Resource::Bytes) => {
                     "the server's disk; you have no quota"
                 }
                 _ => "your quota or the server's disk, whichever is smaller",
@@ -119,11 +118,12 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
             objects.push(json!({
                 "path": String::from_utf8_lossy(&share_path(share)), "owner": share.current_owner(),
                 "used_bytes": used, "available_bytes": available, "history_bytes": history,
+                "limit_bytes": share.limit_bytes,
             }));
             if !args.json {
                 let text = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |bytes| BinaryBytes(bytes).to_string());
                 let [used, available, history] = [used, Some(available), Some(history)].map(text);
-                outln!("{used:>11} {available:>11} {history:>11}  {}", path_of(share))?;
+                outln!("{used:>11} {available:>11} {history:>11}  {}{}", path_of(share), limit_note(share))?;
             }
         }
         if args.json {
@@ -164,8 +164,8 @@ impl Space {
         let root = OsStr::new("/");
         tree.session.barrier().await?;
         let (statfs, history) =
-            tokio::join!(tree.call(root, Op::View(View::Statfs)), tree.session.manage(HistoryRequest::Usage));
-        let Outcome::Statfs { bytes_total, bytes_used, .. } = statfs? else { return Err(wrong(root).into()) };
+            tokio::join!(tree.ask(root, Op::View(View::Statfs)), tree.session.manage(HistoryRequest::Usage));
+        let Statfs { bytes_total, bytes_used, .. } = statfs?;
         Ok(Space { limit_bytes: bytes_total, used_bytes: bytes_used, history: history? })
     }
 

@@ -1,22 +1,20 @@
 //! `kfs status [DIR]`: prints the status that running mounts report over their control sockets.
 
-use super::displaced;
 use super::list::format_utc;
 use crate::location::Origin;
-use crate::mounted::MountStatus;
-use crate::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use anyhow::Context;
 use indicatif::BinaryBytes;
+use kfs_base::outln;
+use kfs_base::print::PrintError;
 use kfs_client::conflicts::{Conflicts, ListedConflict};
 use kfs_client::{ClientStatus, JournalStatus, set_aside, unheld_journals};
+use kfs_daemon::mounted::MountStatus;
+use kfs_daemon::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use kfs_fs::MemoryCacheStatus;
 use kfs_fs::disk_cache::DiskCacheStatus;
-use kfs_sync::status::{Phase, Report};
 use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
 use proto::Time;
-use proto::outln;
-use proto::print::PrintError;
 use serde::Deserialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -24,9 +22,6 @@ use std::time::Duration;
 
 /// How long a mount's process may take to exit after it stops replying.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Limits the check of the shares, because the status must also appear during an outage.
-const SHARE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(clap::Args)]
 pub(super) struct StatusArgs {
@@ -57,7 +52,6 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         Some(dir) => match control::connect_for(dir) {
             Err(error) if !matches!(error, control::ControlError::Mute(_)) => {
                 outln!("{}", kfs_sync::status::describe(dir, args.json)?.ok_or(error)?)?;
-                check_folder_shares(dir, args.json);
                 return Ok(());
             }
             connection => vec![connection?],
@@ -66,13 +60,12 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     };
     // Scripts expect a mount in each line of JSON.
     if args.dir.is_none() && (!args.json || args.folders) {
-        for (dir, report) in super::sync::folders::reports() {
+        for (_, report) in super::sync::folders::reports() {
             match report {
                 Ok(report) if args.json => outln!("{}", serde_json::to_string(&report)?)?,
                 Ok(report) => outln!("{}", report.headline())?,
-                Err(error) => proto::errln!("kfs: {error:#}"),
+                Err(error) => kfs_base::errln!("kfs: {error:#}"),
             }
-            check_folder_shares(&dir, args.json);
         }
     }
     let unresponsive = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
@@ -85,7 +78,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
             if error.is::<PrintError>() {
                 return Err(error);
             }
-            proto::errln!("kfs: {error:#}");
+            kfs_base::errln!("kfs: {error:#}");
         }
     }
     for waits in &waiting {
@@ -104,30 +97,17 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     }
     let mut failed = None;
     for dir in unresponsive {
-        proto::errln!("kfs: {}", control::ControlError::Mute(dir));
+        kfs_base::errln!("kfs: {}", control::ControlError::Mute(dir));
     }
     for mut connection in connections {
         match show(&mut connection, args.json) {
-            Ok((text, checks_shares)) => {
-                outln!("{text}")?;
-                if checks_shares {
-                    displaced::warn(&displaced::in_mount(connection, SHARE_CHECK_TIMEOUT).unwrap_or_default());
-                }
-            }
+            Ok(text) => outln!("{text}")?,
             // A mount may exit while all mounts are being listed.
             Err(_) if args.dir.is_none() && connection.wait_for_end(EXIT_TIMEOUT) => {}
             Err(error) => failed = Some(error),
         }
     }
     failed.map_or(Ok(()), Err)
-}
-
-/// Monitors poll the JSON form, so that sends no requests.
-fn check_folder_shares(dir: &Path, is_json: bool) {
-    let is_online = |report: Report| !matches!(report.state, Phase::Stopped | Phase::Offline);
-    if !is_json && kfs_sync::status::read(dir).ok().flatten().is_some_and(is_online) {
-        displaced::warn(&displaced::in_folder(dir, SHARE_CHECK_TIMEOUT).unwrap_or_default());
-    }
 }
 
 /// Reports the journals and conflicts that earlier mounts have left in `dir`.
@@ -147,7 +127,7 @@ fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Also returns whether to check the shares: only for the text form, if the mount is attached and online.
-fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, bool)> {
+fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     let place = control::mounted_at(connection)?;
     let status = connection.status()?;
     let hello = connection.hello();
@@ -157,10 +137,9 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, b
     if as_json {
         let whole = json!({ "mountpoint": mountpoint, "source": hello.source, "pid": hello.pid,
             "mounted": place.is_some(), "status": status, "replaced_pids": replaced });
-        return Ok((whole.to_string(), false));
+        return Ok(whole.to_string());
     }
     let status = MountStatus::deserialize(status).context("cannot read the mount's status; pass --json to see it")?;
-    let is_online = place.is_some() && status.client.offline_ms.is_none() && !status.login_refused;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
     for pid in replaced {
         lines.push(format!("  the earlier mount (pid {pid}) still serves what programs had open in it"));
@@ -181,14 +160,15 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<(String, b
         lines.push(format!("  last error, {ago} ago: {}", last_error.what));
     }
     for share in &status.shares {
-        let [path, access] = [&share.path, &share.access].map(kfs_sys::text::shown);
+        let [path, access] = [&share.path, &share.access].map(kfs_base::escape::shown);
         let state = if is_share_online(&status, &share.client) { "online" } else { "OFFLINE" };
         lines.push(format!("  share {path} ({access}): {state}, {} pending requests", share.client.unanswered));
     }
+    lines.extend(status.suspensions.iter().map(|message| format!("  {message}")));
     lines.extend(kfs_client::kafka::status_lines(&status.kafka));
     lines.extend(status.used_by.iter().map(|user| format!("  used by {user}")));
     lines.extend(speed_lines(&status).iter().map(|line| format!("  {line}")));
-    Ok((lines.join("\n"), is_online))
+    Ok(lines.join("\n"))
 }
 
 fn seconds(ms: u64) -> f64 {

@@ -7,6 +7,7 @@ mod turn;
 use super::terminal::Terminal;
 use crate::location::spelling::{self, Intent};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
 use kfs_engines::transfer::flow::Rate;
 use kfs_sync::status::commands::Answer;
@@ -15,7 +16,6 @@ use kfs_sync::{
     Decision, Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare,
 };
 use kfs_sys::signals::Signals;
-use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,7 +60,7 @@ pub(super) struct SyncArgs {
     #[arg(long, value_name = "PROGRAM", env = "KFS_SYNC_NOTIFY", default_value = desktop::DEFAULT_PROGRAM)]
     notify: OsString,
     /// Serve Prometheus metrics on PORT (loopback) or IP:PORT.
-    #[arg(long, value_name = "ADDRESS", env = "KFS_SYNC_METRICS", value_parser = proto::metrics::parse_address)]
+    #[arg(long, value_name = "ADDRESS", env = "KFS_SYNC_METRICS", value_parser = kfs_base::metrics::parse_address)]
     metrics: Option<std::net::SocketAddr>,
     /// The local folder.
     dir: PathBuf,
@@ -147,7 +147,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let answer = Answer::parse(&dir, &args.hold, decision.unwrap_or(Decision::Upload)).context("invalid --hold")?;
     let is_answered = is_only_request && !args.hold.is_empty() && answer.send(&dir)?;
     if is_only_request && status::send_requests(&dir, &requests)? || is_answered {
-        proto::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
+        kfs_base::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
     let mut pairing = Pairing::update(stored, args.init.as_deref(), &args.access).with_context(|| {
@@ -166,11 +166,11 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     }
     let config = kfs_client::connect::load_config(&pairing.access(&args.access).options())?;
     let first_files = super::own_files::list(Some(&config));
-    proto::config::ticket_cache::disable();
+    kfs_config::ticket_cache::disable();
     // A configuration that came from a pipe cannot be read again.
     let flags = config.files.iter().all(|file| file.is_file()).then(|| pairing.access(&args.access).options());
     let own_files = Box::new(move || {
-        let config = flags.as_ref().and_then(|flags| proto::config::Config::load(flags).ok());
+        let config = flags.as_ref().and_then(|flags| kfs_config::Config::load(flags).ok());
         let mut files = super::own_files::list(config.as_ref());
         files.0.extend(first_files.0.iter().cloned());
         files
@@ -190,7 +190,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let mut login = Login::from_config(&config)?;
     // An upload that times out may still take effect, and would then conflict with the file's next edit.
     login.hard |= options.keeps_running();
-    proto::memory::give_back_when_idle();
+    kfs_base::memory::give_back_when_idle();
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(async {
@@ -217,7 +217,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
                 let started =
                     syncer.insert(prepare(options, &dir, pairing.clone(), &remote, &mut folder, &monitor).await?);
                 let result = if args.dry_run {
-                    started.dry_run(|line| Ok(proto::outln!("{line}")?)).await
+                    started.dry_run(|line| Ok(kfs_base::outln!("{line}")?)).await
                 } else {
                     folders::register(&dir);
                     started.run().await

@@ -2,12 +2,12 @@
 
 use futures_util::future::BoxFuture;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use kfs_base::consent;
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
+use kfs_base::print::PrintError;
 use kfs_engines::report::{Reporter, Work};
 use kfs_engines::transfer::{Action, Change};
-use kfs_sys::text::shown;
-use proto::consent;
-use proto::mutex::lock;
-use proto::print::PrintError;
 use std::sync::Mutex;
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Terminal {
         let verb = if action == Action::Delete { "deleting " } else { "" };
         let path = shown(path);
         let slash = if is_dir && !path.ends_with('/') { "/" } else { "" };
-        if let Err(error @ PrintError::Failed(_)) = self.bars.suspend(|| proto::outln!("{verb}{path}{slash}")) {
+        if let Err(error @ PrintError::Failed(_)) = self.bars.suspend(|| kfs_base::outln!("{verb}{path}{slash}")) {
             *lock(&self.unprinted) = Some(error);
         }
     }
@@ -48,7 +48,7 @@ impl Terminal {
 
 impl Reporter for Terminal {
     fn notice(&self, text: String) {
-        self.bars.suspend(|| proto::errln!("kfs: {text}"));
+        self.bars.suspend(|| kfs_base::errln!("kfs: {text}"));
     }
 
     fn failure(&self, error: &anyhow::Error) {

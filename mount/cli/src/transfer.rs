@@ -8,13 +8,13 @@ use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::spelling::{Intent, explain_missing};
 use crate::location::{from_root, looks_local};
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
+use kfs_config::Config;
 use kfs_engines::remote::{Remote, Tree, means_directory};
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Uploaders, is_standard_input};
-use kfs_sys::text::shown;
-use proto::config::Config;
 use proto::message::FileKind;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, absolute};
@@ -111,7 +111,7 @@ pub(super) async fn upload(
     let work = async |options: Options<'_>, terminal: &Terminal| {
         transfer::put(home, uploaders, sources, to, Options { move_after, allow_nfs_export, ..options }, terminal).await
     };
-    flags.run(if moving.is_some() { Transfer::Move(home) } else { Transfer::Upload(home) }, Some(config), work).await
+    flags.run(if moving.is_some() { Transfer::Move } else { Transfer::Upload }, Some(config), work).await
 }
 
 pub(super) async fn download(
@@ -139,7 +139,7 @@ impl Flags {
 
     async fn run(
         &self,
-        transfer: Transfer<'_>,
+        transfer: Transfer,
         config: Option<&Config>,
         work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
     ) -> Result<()> {

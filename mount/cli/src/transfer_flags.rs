@@ -1,15 +1,13 @@
 //! The flags that `put`, `get` and `cp` share.
 
-use super::displaced;
 use super::failure::Usage;
 use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::BinaryBytes;
-use kfs_engines::remote::Tree;
+use kfs_base::escape::shown;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::{Change, FileList, Options, TargetMode, Totals, is_standard_input};
-use kfs_sys::text::shown;
 use std::ffi::{OsStr, OsString};
 use std::io::{IsTerminal, Read, stderr};
 use std::path::PathBuf;
@@ -20,12 +18,12 @@ const NOT_A_PREVIEW: &str = "-n keeps existing files and is no preview, so --del
 
 /// The command that has the flags.
 #[derive(Clone, Copy)]
-pub(super) enum Transfer<'a> {
+pub(super) enum Transfer {
     /// `put`, with the home that it writes to.
-    Upload(&'a Tree),
+    Upload,
     /// `put --move`, whose `--min-age` has a meaning of its own.
-    Move(&'a Tree),
-    Copy(&'a Tree),
+    Move,
+    Copy,
     Download,
     /// `get` to standard output.
     Print,
@@ -126,14 +124,14 @@ impl CopyFlags {
     /// Runs a transfer with these flags. On a terminal, it then prints a summary.
     pub async fn run(
         &self,
-        transfer: Transfer<'_>,
+        transfer: Transfer,
         work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
     ) -> Result<()> {
         let input_count = self.inputs().filter(|file| is_standard_input(file)).count();
         ensure!(input_count <= 1, Usage("only one flag can read standard input; name a file for the other"));
         let list = self.read_list()?;
         let mut filter = self.filter.read()?;
-        filter.max_mtime.take_if(|_| matches!(transfer, Transfer::Move(_)));
+        filter.max_mtime.take_if(|_| matches!(transfer, Transfer::Move));
         let terminal = Terminal::new(self.quiet).with_yes(self.yes);
         if self.no_clobber && self.delete && !self.dry_run {
             let remedy = "use --dry-run for a preview, or add --yes";
@@ -158,24 +156,15 @@ impl CopyFlags {
             ..Options::default()
         };
         let started = Instant::now();
-        let work = Box::pin(async { work(options, &terminal).await.map(|()| totals.targets.take()) });
-        let result = match transfer {
-            Transfer::Upload(home) | Transfer::Move(home) | Transfer::Copy(home) => displaced::during(home, work).await,
-            Transfer::Download | Transfer::Print => work.await.map(|_| Vec::new()),
-        };
+        let result = Box::pin(work(options, &terminal)).await;
         let has_changed = totals.files.get() + totals.deleted.get() > 0;
         let is_shown = !self.quiet && !self.dry_run && stderr().is_terminal() && (result.is_ok() || has_changed);
         if let Some(verb) = transfer.verb().filter(|_| is_shown) {
-            proto::errln!("kfs: {verb} {}", summary(&totals, started.elapsed()));
+            kfs_base::errln!("kfs: {verb} {}", summary(&totals, started.elapsed()));
         }
-        let displaced = result?;
+        result?;
         if !filter.include.is_empty() && totals.files.get() + totals.skipped.get() == 0 && !self.quiet {
             terminal.notice(NOTHING_INCLUDED.to_owned());
-        }
-        if self.dry_run {
-            displaced::warn(&displaced)
-        } else {
-            displaced::refuse(&displaced)?
         }
         terminal.check_output()
     }
@@ -183,7 +172,7 @@ impl CopyFlags {
     fn read_list(&self) -> Result<Option<FileList>> {
         let read = |file: &PathBuf| {
             let mut text = Vec::new();
-            proto::text::open_or_stdin(file)?.read_to_end(&mut text)?;
+            kfs_base::text::open_or_stdin(file)?.read_to_end(&mut text)?;
             FileList::parse(&text, self.from0, self.recursive)
         };
         self.files_from
@@ -209,11 +198,11 @@ pub(super) fn check_clusters(words: &[OsString]) -> Result<(), String> {
     })
 }
 
-impl Transfer<'_> {
+impl Transfer {
     fn verb(self) -> Option<&'static str> {
         match self {
-            Transfer::Upload(_) | Transfer::Move(_) => Some("uploaded"),
-            Transfer::Copy(_) => Some("copied"),
+            Transfer::Upload | Transfer::Move => Some("uploaded"),
+            Transfer::Copy => Some("copied"),
             Transfer::Download => Some("downloaded"),
             Transfer::Print => None,
         }

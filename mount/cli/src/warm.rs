@@ -2,10 +2,10 @@
 
 use super::terminal::Terminal;
 use crate::location::Origin;
-use crate::warm::{Warmed, warm};
 use anyhow::{Context, Result, bail};
 use indicatif::BinaryBytes;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_daemon::warm::{Warmed, warm};
 use std::path::PathBuf;
 
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub(super) fn run(args: &WarmArgs) -> Result<()> {
         warm_path(args).with_context(|| format!("cannot warm {}", shown(&args.path)))?;
     if !args.quiet {
         let place = cache.map_or("", |cache| if cache.is_on_disk { " on disk" } else { " in memory" });
-        proto::outln!("{} in {files} file{} cached{place}", BinaryBytes(bytes), if files == 1 { "" } else { "s" })?;
+        kfs_base::outln!("{} in {files} file{} cached{place}", BinaryBytes(bytes), if files == 1 { "" } else { "s" })?;
     }
     Ok(())
 }

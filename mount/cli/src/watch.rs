@@ -2,18 +2,18 @@
 
 mod publish;
 
-use super::author;
 use super::connection::with_paths;
 use super::list::kind_name;
 use crate::location::spelling::Intent;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use kfs_base::escape::{printable, shown};
+use kfs_base::{errln, outln};
 use kfs_client::connect::Access;
+use kfs_engines::history::author;
 use kfs_engines::history::when::local_time;
 use kfs_engines::remote::Remote;
 use kfs_engines::watch::{Select, Watch, WatchError};
-use kfs_sys::text::{printable, shown};
 use proto::message::{Change, ChangeKind, FeedCursor};
-use proto::{errln, outln};
 use serde_json::json;
 use std::ffi::OsString;
 use std::slice::from_ref;
@@ -55,6 +55,11 @@ pub(super) fn run(args: &WatchArgs) -> anyhow::Result<()> {
 async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
     let mut watch = open(home, args, args.since).await?;
     errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
+    let is_above_folders = home.enter(&args.path).await?.root == home.root
+        && home.own_shares().await?.iter().any(|share| share.folder.link().is_some());
+    if is_above_folders {
+        errln!("kfs: any shared folder below {} needs its own watch", shown(&args.path));
+    }
     loop {
         match watch.next().await {
             Ok(change) => outln!("{}", format(&change, args))?,

@@ -1,11 +1,11 @@
 //! Times, versions, restore and undelete, for the command line and for mounts of the past.
 
+pub mod author;
 pub mod before_sharing;
 pub mod compare;
 mod created;
 pub mod deleted;
 pub mod editor_files;
-pub mod emptied_share;
 mod emptying;
 pub mod glob;
 pub mod guesses;
@@ -25,8 +25,6 @@ use crate::remote::{is_generated, is_moved};
 use proto::Name;
 use proto::message::{HistoryRequest, Refusal};
 use std::time::Duration;
-
-const NEEDS_UPGRADE: &str = "this needs machine version 3; upgrade all servers, and remount if you work in a mount";
 
 /// Whether kfs itself uses the name, during a transfer, a restore or the creation of a share.
 pub fn is_internal(name: &Name) -> bool {

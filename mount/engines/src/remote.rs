@@ -18,7 +18,7 @@ mod tree;
 mod usage;
 mod walk;
 
-pub use edit::{Destination, umask};
+pub use edit::{Destination, Move, new_inode, umask};
 pub use entry::{Child, Entry, MAX_LINKS};
 pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
@@ -29,10 +29,10 @@ pub use path::{
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub use remove::{Removal, Removed, Selection};
-pub(crate) use tree::ExtentPage;
+pub(crate) use tree::{ExtentPage, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::Usage;
-pub use walk::{VISITS_IN_FLIGHT, Visited, walk};
+pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};
 
 use kfs_client::{Client, ClientConfig};
 use session::Session;

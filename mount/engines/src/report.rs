@@ -4,8 +4,8 @@ use crate::remote::is_connection_failure;
 use anyhow::{Error, Result};
 use futures_util::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use proto::consent::NoConsent;
-use proto::print::PrintError;
+use kfs_base::consent::NoConsent;
+use kfs_base::print::PrintError;
 use std::cell::{Cell, RefCell};
 
 pub trait Reporter: Send + Sync {
@@ -17,7 +17,7 @@ pub trait Reporter: Send + Sync {
         self.notice(format!("{error:#}"));
     }
 
-    /// Fails unless the user consents to a loss. The arguments are those of [`proto::consent::require`].
+    /// Fails unless the user consents to a loss. The arguments are those of [`kfs_base::consent::require`].
     fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, Result<()>> {
         let refusal = NoConsent::Unanswered { effect, remedy: remedy.to_owned() };
         Box::pin(std::future::ready(Err(refusal.into())))

@@ -1,16 +1,15 @@
 //! Creates shares and manages their members.
 
+mod fill;
+pub mod folder;
 mod inventory;
 pub mod members;
-mod mirror;
 mod pins;
-pub mod places;
-mod primary;
 mod privacy;
 mod relocate;
 mod resets;
 mod space;
 mod writers;
 
-pub use primary::{is_own, make_primary};
+pub use crate::remote::place::is_own;
 pub use resets::Resets;

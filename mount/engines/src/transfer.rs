@@ -20,8 +20,8 @@ pub mod own_files;
 pub mod partial;
 mod put;
 pub mod ranges;
+pub mod rechunk;
 mod run;
-pub mod scrub;
 mod stream;
 mod target;
 mod unfinished;
@@ -31,22 +31,22 @@ pub use file_list::FileList;
 pub use filter::Filter;
 pub use get::{get, get_entry, get_one};
 pub use put::{UnreadableSource, Uploaders, put, put_one};
-pub use stream::{is_standard_input, write_content, write_entry, write_range};
+pub use stream::{is_standard_input, write_entry, write_range};
 pub use target::TargetMode;
 
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, is_generated};
 use crate::report::Reporter;
 use exclude::Root;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Refusal};
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// The name of standard input and output.
@@ -117,8 +117,6 @@ pub struct Totals {
     pub replaced: Cell<u64>,
     /// The files that a mirror has deleted.
     pub deleted: Cell<u64>,
-    /// The target of each source that the command names.
-    pub targets: RefCell<Vec<PathBuf>>,
 }
 
 impl Options<'_> {

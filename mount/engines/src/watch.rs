@@ -15,8 +15,8 @@ use crate::remote::session::{Cause, SessionError};
 use crate::remote::{PAGE_INTERVAL, Remote, RemoteError, Tree, hide_paths, is_moved};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kfs_client::{Client, ExtensionError};
-use kfs_sys::text::printable;
+use kfs_base::escape::printable;
+use kfs_client::{CallError, Client};
 use link::ShareLink;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
 use std::collections::VecDeque;
@@ -40,8 +40,6 @@ pub enum WatchError {
     BecameShare(String),
     #[error("the shared folder {0} was moved or removed")]
     ShareMoved(String),
-    #[error("the cluster does not record finished files, which needs machine version 4; upgrade all servers")]
-    Unsupported,
     #[error(transparent)]
     Remote(#[from] RemoteError),
 }
@@ -49,7 +47,7 @@ pub enum WatchError {
 impl WatchError {
     /// Whether the watch has lost its place, so that only a scan finds the files that it has missed.
     pub fn is_reset(&self) -> bool {
-        !matches!(self, WatchError::Unsupported | WatchError::Remote(_))
+        !matches!(self, WatchError::Remote(_))
     }
 
     pub fn is_transient(&self) -> bool {
@@ -108,7 +106,7 @@ impl Watch {
             None => _ = remote.resolve(path).await?,
         }
         if select == Select::Finished {
-            remote.client.skip_recalls();
+            remote.client.requests().skip_recalls();
         }
         let (tree, root) = (Tree::clone(remote), remote.root_path(path)?.into_vec());
         Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false, link: None })
@@ -231,10 +229,7 @@ impl Watch {
                 page = self.feed.read(true) => page?,
             },
         };
-        let mut jobs = Vec::new();
-        for change in &page.changes {
-            jobs.push(self.select(change));
-        }
+        let jobs = Vec::from_iter(page.changes.iter().map(|change| self.select(change)));
         let pending = try_join_all(jobs).await?;
         self.pending = pending.into_iter().flatten().collect();
         self.feed.advance(&page);
@@ -291,18 +286,10 @@ impl Pending {
 }
 
 impl Feed {
-    /// Starts after the latest change. Fails if the servers are too old for `select`.
+    /// Starts after the latest change.
     pub async fn open(client: Client, path: Bytes, select: Select) -> Result<Feed, WatchError> {
-        let mut feed = Feed { client, path, after: FeedCursor::default(), select, is_at_head: false };
-        let probe = async {
-            match select {
-                Select::All => Ok(()),
-                Select::Finished => feed.client.feed(FeedRequest::Unclosed { ino: feed.client.root() }).await.map(drop),
-            }
-        };
-        let ((head, _), ()) = tokio::try_join!(feed.client.feed_head(), probe).map_err(|error| feed.error(error))?;
-        feed.after = head;
-        Ok(feed)
+        let (after, _) = client.requests().feed_head().await.map_err(feed_error)?;
+        Ok(Feed { client, path, after, select, is_at_head: false })
     }
 
     /// Reads the next page, starting at the same cursor until [`Feed::advance`]. With `wait`, it waits for a change,
@@ -316,7 +303,7 @@ impl Feed {
             Select::All => FeedRequest::Changes { after, path, wait },
             Select::Finished => FeedRequest::ChangesAndCloses { after, path, wait },
         };
-        match self.client.feed(request).await.map_err(|error| self.error(error))? {
+        match self.client.requests().feed(request).await.map_err(feed_error)? {
             FeedResponse::Page { changes, next, is_head } => Ok(Page { changes, next, is_head }),
             FeedResponse::Expired => Err(WatchError::Expired(after)),
             _ => Err(WatchError::Diverged(after)),
@@ -325,13 +312,6 @@ impl Feed {
 
     pub fn advance(&mut self, page: &Page) {
         (self.after, self.is_at_head) = (page.next, page.is_head);
-    }
-
-    fn error(&self, error: ExtensionError) -> WatchError {
-        match error {
-            ExtensionError::Unsupported if self.select == Select::Finished => WatchError::Unsupported,
-            error => feed_error(error),
-        }
     }
 }
 
@@ -346,7 +326,7 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     path.iter().rposition(|byte| *byte == b'/').map_or((&path[..0], path), |slash| (&path[..slash], &path[slash + 1..]))
 }
 
-fn feed_error(error: ExtensionError) -> WatchError {
+fn feed_error(error: CallError) -> WatchError {
     RemoteError::call(OsStr::new("the change feed"))(error).into()
 }
 

@@ -8,15 +8,15 @@ use super::writer::{self, Intent, target_at};
 use super::{Kfs, Result, View, new_path};
 use anyhow::{Context, ensure};
 use futures_util::{StreamExt, stream};
+use kfs_client::LossMark;
 use kfs_engines::remote::place::{ALIAS, SHARED, lookup};
 use kfs_engines::remote::{Destination, Entry, RemoteError, Tree, files_in_flight, is_connection_failure, umask};
-use kfs_engines::shares::places::{self, Place};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::{Block, Overwrite};
 use kfs_engines::transfer::{get_entry, is_large, read_chunk};
 use proto::NamespaceId;
-use proto::message::{FileKind, Op, Outcome};
+use proto::message::{FileKind, Listing, Op};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -46,9 +46,8 @@ struct Uploads<'a> {
     umask: u32,
     /// The targets' directories, and whether each was empty. `None` for one that cannot be opened.
     parents: BTreeMap<OsString, OnceCell<Option<(Entry, bool)>>>,
-    vacated: OnceCell<Vec<Place>>,
-    /// The changed namespaces, and how many changes each had lost before.
-    changed: RefCell<BTreeMap<NamespaceId, (Arc<Namespace>, u64)>>,
+    /// The changed namespaces, each with a mark from before its first change.
+    changed: RefCell<BTreeMap<NamespaceId, (Arc<Namespace>, LossMark)>>,
 }
 
 impl View {
@@ -79,19 +78,12 @@ impl Kfs {
     pub(crate) fn put_each(&self, pairs: &[Pair], observer: &impl Observer) -> Result<()> {
         self.connection.run("/".as_ref(), async |home| {
             let parents = parents_of(pairs.iter().map(|(_, target)| target.as_os_str()));
-            let uploads = Uploads {
-                kfs: self,
-                home,
-                umask: umask(),
-                parents,
-                vacated: OnceCell::new(),
-                changed: RefCell::default(),
-            };
+            let uploads = Uploads { kfs: self, home, umask: umask(), parents, changed: RefCell::default() };
             let copied =
                 copy_each(pairs, observer, async |source, target| uploads.put(source, new_path(target)?).await);
             copied.await?;
-            for (namespace, lost_before) in uploads.changed.into_inner().into_values() {
-                namespace.confirm(lost_before).await?;
+            for (namespace, since) in uploads.changed.into_inner().into_values() {
+                namespace.confirm(since).await?;
             }
             Ok(())
         })
@@ -134,14 +126,12 @@ impl Uploads<'_> {
             dir => dir?,
         };
         let first = proto::message::View::Readdir { dir: dir.attr.ino, after: None, limit: 1 };
-        let page = dir.tree.call(path, Op::View(first)).await?;
-        Ok((dir, matches!(page, Outcome::Listing(listing) if listing.entries.is_empty())))
+        let page: Listing = dir.tree.ask(path, Op::View(first)).await?;
+        Ok((dir, page.entries.is_empty()))
     }
 
     async fn create_dir(&self, path: &OsStr, mode: u32) -> anyhow::Result<()> {
-        // Python checks a directory that could take the place of a share, or hide all shares.
-        let vacated = self.vacated.get_or_try_init(|| Box::pin(places::vacated(self.home))).await?;
-        ensure!(!vacated.iter().any(|place| place.overlaps(path.as_ref())));
+        // Python checks a directory that could hide all shares.
         let missing = self.home.missing_dirs(path).await?;
         ensure!(missing.tree.root != self.home.root || !Path::new(path).starts_with(Path::new("/").join(SHARED)));
         self.namespace(&missing.tree);
@@ -151,7 +141,7 @@ impl Uploads<'_> {
     /// Call this before each change of `tree`.
     fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
         let namespace = self.kfs.connection.namespace(tree);
-        let note = || (Arc::clone(&namespace), namespace.uploader.client.lost_changes());
+        let note = || (Arc::clone(&namespace), namespace.uploader.client.durability().mark());
         self.changed.borrow_mut().entry(tree.root.namespace()).or_insert_with(note);
         namespace
     }

@@ -1,14 +1,14 @@
 //! The runtime and the sessions that a handle shares with its streams.
 
 use super::{Error, ErrorKind, Result};
-use kfs_client::ClientConfig;
+use kfs_base::mutex::lock;
 use kfs_client::connect::{Access, Login, load_config};
+use kfs_client::{ClientConfig, LossMark, LostChanges, Unconfirmed};
 use kfs_engines::remote::session::{Session, SessionError};
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::Uploader;
 use proto::message::{Op, View};
-use proto::mutex::lock;
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,9 +16,6 @@ use std::sync::{Arc, Mutex, Once};
 use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
-
-const LOST: &str =
-    "Kafka lost an acknowledged change, and its replay failed; check your recent changes and repeat them";
 
 pub struct Connection {
     home: Remote,
@@ -109,7 +106,7 @@ impl Connection {
     pub fn close(&self) -> Result<()> {
         self.logout.call_once(|| self.log_out());
         let namespaces = lock(&self.namespaces);
-        namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(0))
+        namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(LossMark::LOGIN))
     }
 
     fn is_logged_in(&self) -> bool {
@@ -148,21 +145,27 @@ impl Namespace {
         &self,
         change: impl Future<Output = Result<T, E>>,
     ) -> anyhow::Result<()> {
-        let lost_before = self.uploader.client.lost_changes();
+        let since = self.uploader.client.durability().mark();
         change.await.map_err(Into::<anyhow::Error>::into)?;
-        self.confirm(lost_before).await
+        self.confirm(since).await
     }
 
-    /// Waits like `fsync` for the changes that were made since the client had lost this many.
-    pub async fn confirm(&self, lost_before: u64) -> anyhow::Result<()> {
+    /// Waits like `fsync` for the changes that were made since the mark.
+    pub async fn confirm(&self, since: LossMark) -> anyhow::Result<()> {
         let client = &self.uploader.client;
-        client.sync(&client.patience()).await.map_err(SessionError::from)?;
-        Ok(self.ensure_no_loss(lost_before)?)
+        client.durability().confirm(since, &client.patience()).await.map_err(|error| match error {
+            Unconfirmed::Call(error) => SessionError::from(error).into(),
+            Unconfirmed::Lost(changes) => lost(changes).into(),
+        })
     }
 
-    pub fn ensure_no_loss(&self, lost_before: u64) -> Result<()> {
-        if self.uploader.client.lost_changes() > lost_before { Err(Error::new(ErrorKind::Lost, LOST)) } else { Ok(()) }
+    pub fn ensure_no_loss(&self, since: LossMark) -> Result<()> {
+        self.uploader.client.durability().check(since).map_err(lost)
     }
+}
+
+fn lost(changes: LostChanges) -> Error {
+    Error::new(ErrorKind::Lost, changes.to_string())
 }
 
 impl Transfer {

@@ -1,10 +1,10 @@
 //! The handle's error type, and the kind of each error of the engines.
 
+use kfs_base::escape::shown;
 use kfs_engines::remote::session::{Cause, SessionError};
 use kfs_engines::remote::{Advised, RemoteError};
 use kfs_engines::transfer::download::Overwritten;
 use kfs_engines::watch::WatchError;
-use kfs_sys::text::shown;
 use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -52,13 +52,15 @@ pub enum ErrorKind {
     LoginRefused,
     /// The request did not complete, usually because of an outage. A change may still take effect.
     Unavailable,
-    /// The servers are too old.
+    /// The servers or this library need an upgrade.
     Unsupported,
     /// Kafka lost a change after acknowledging it.
     Lost,
     Other,
-    /// The files are stored, but in a private directory that has taken the place of a share.
+    /// No call returns this, because a private directory cannot take the place of a shared folder.
     NotShared,
+    /// A shared folder with members can be emptied, but not removed.
+    HasMembers,
 }
 
 impl Error {
@@ -100,7 +102,7 @@ impl Error {
 }
 
 /// The kinds that `std::io` has too.
-const IO_KINDS: [(ErrorKind, io::ErrorKind); 11] = [
+const IO_KINDS: [(ErrorKind, io::ErrorKind); 12] = [
     (ErrorKind::NotFound, io::ErrorKind::NotFound),
     (ErrorKind::AlreadyExists, io::ErrorKind::AlreadyExists),
     (ErrorKind::NotADirectory, io::ErrorKind::NotADirectory),
@@ -112,6 +114,7 @@ const IO_KINDS: [(ErrorKind, io::ErrorKind); 11] = [
     (ErrorKind::QuotaExceeded, io::ErrorKind::QuotaExceeded),
     (ErrorKind::StorageFull, io::ErrorKind::StorageFull),
     (ErrorKind::Unsupported, io::ErrorKind::Unsupported),
+    (ErrorKind::HasMembers, io::ErrorKind::ResourceBusy),
 ];
 
 impl From<Error> for io::Error {
@@ -128,7 +131,7 @@ impl From<io::Error> for Error {
     }
 }
 
-pub(crate) fn engine_kind(error: &anyhow::Error) -> ErrorKind {
+pub fn engine_kind(error: &anyhow::Error) -> ErrorKind {
     (error.downcast_ref().map(Error::kind))
         .or_else(|| error.downcast_ref().map(remote_kind))
         .or_else(|| error.downcast_ref().map(session_kind))
@@ -147,7 +150,6 @@ fn watch_kind(error: &WatchError) -> ErrorKind {
         WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_) | WatchError::ShareMoved(_) => {
             ErrorKind::Expired
         }
-        WatchError::Unsupported => ErrorKind::Unsupported,
         WatchError::Remote(error) => remote_kind(error),
     }
 }
@@ -164,6 +166,7 @@ fn remote_kind(error: &RemoteError) -> ErrorKind {
         RemoteError::Failed { why, .. } | RemoteError::LockedShare { why, .. } => session_kind(why),
         RemoteError::Expired { .. } => ErrorKind::Expired,
         RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
+        RemoteError::HasMembers { .. } => ErrorKind::HasMembers,
         RemoteError::Connect(error) => cause_kind(Cause::of_connect(error)),
     }
 }
@@ -182,7 +185,7 @@ fn cause_kind(cause: Cause) -> ErrorKind {
         Cause::LoginRefused => ErrorKind::LoginRefused,
         Cause::NoShare => ErrorKind::NotFound,
         Cause::NoTopic => ErrorKind::Config,
-        Cause::OldServers => ErrorKind::Unsupported,
+        Cause::Incompatible => ErrorKind::Unsupported,
         Cause::Unreadable => ErrorKind::Unreadable,
         Cause::Other => ErrorKind::Other,
     }
@@ -209,7 +212,7 @@ fn refusal_kind(refusal: Refusal) -> ErrorKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kfs_client::{AccountError, CallError, ExtensionError};
+    use kfs_client::{AccountError, CallError};
     use proto::message::AccountRefusal;
 
     fn kind(error: impl Into<SessionError>) -> ErrorKind {
@@ -220,11 +223,11 @@ mod tests {
     fn only_transient_failures_are_unavailable() {
         let timeout = CallError::TimedOut { waited: std::time::Duration::ZERO };
         assert_eq!(kind(timeout.clone()), ErrorKind::Unavailable);
-        assert_eq!(kind(AccountError::Request(ExtensionError::Call(timeout))), ErrorKind::Unavailable);
+        assert_eq!(kind(AccountError::Request(timeout)), ErrorKind::Unavailable);
         assert_eq!(kind(CallError::ShutOut), ErrorKind::LoginRefused);
         assert_eq!(kind(AccountError::Refused(AccountRefusal::Revoked)), ErrorKind::LoginRefused);
         assert_eq!(kind(AccountError::Refused(AccountRefusal::NoSuchShare)), ErrorKind::NotFound);
-        assert_eq!(kind(ExtensionError::Unsupported), ErrorKind::Unsupported);
+        assert_eq!(kind(SessionError::Refused(Refusal::NotUnderstood)), ErrorKind::Unsupported);
         assert_eq!(kind(SessionError::wrong_reply()), ErrorKind::Other);
     }
 }

@@ -1,6 +1,6 @@
 //! Lets Kafka's threads end before the exit handlers of OpenSSL and Kerberos free the state that they use.
 //!
-//! The programs skip all handlers instead ([`proto::exit`]), which a library must not do.
+//! The programs skip all handlers instead ([`kfs_base::exit`]), which a library must not do.
 
 use std::ffi::c_int;
 use std::sync::Once;

@@ -1,16 +1,12 @@
-//! The calls that only the Python package needs: it follows symlinks, keeps modes, and empties shared folders.
+//! The calls that only the Python package needs: it follows symlinks and keeps modes.
 
 use super::writer::{Intent, Writer};
 use super::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
-use indicatif::ProgressBar;
-use kfs_engines::remote::place::{PRIMARY_LINK_MODE, Place, may_link_to_share};
-use kfs_engines::remote::{
-    Entry, RemoteError, Tree, Visited, child, is_connection_failure, is_moved, names, path_of, umask, walk,
-};
+use kfs_engines::remote::{Entry, RemoteError, Tree, child, is_connection_failure, names, path_of, umask};
 use kfs_engines::transfer::attributes::remote_mode;
-use proto::message::{Attr, FileKind, Listed};
+use proto::message::FileKind;
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 /// What a path leads to.
@@ -20,13 +16,6 @@ pub(crate) struct Resolved {
     pub metadata: Metadata,
     /// The permissions that a copy without the ACL may have.
     pub copy_mode: u32,
-}
-
-/// A path that leads to the root of a share.
-pub(crate) struct ShareEntrance {
-    pub path: PathBuf,
-    /// A copy of the link, rather than the shared folder or its name under `/Shared`.
-    pub is_copy: bool,
 }
 
 impl View {
@@ -94,57 +83,5 @@ impl Kfs {
             let missing = home.missing_dirs(path).await?;
             self.connection.namespace(&missing.tree).durably(missing.create(path, mode & !umask())).await
         })
-    }
-
-    /// The entrances at `path`, or also below it. Enters no share.
-    pub(crate) fn share_entrances(&self, path: &Path, recursive: bool) -> Result<Vec<ShareEntrance>> {
-        let top = path.as_os_str();
-        self.connection.run(top, async |home| {
-            let mut found = Vec::new();
-            if home.session.shares().await?.is_empty() {
-                return Ok(found);
-            }
-            let names = names(top)?;
-            match home.place(top, &names).await? {
-                Place::Share { depth, .. } if depth == names.len() => {}
-                Place::Home if recursive => {}
-                _ => return Ok(found),
-            }
-            // `/Shared` is not in the home.
-            let Some(attr) = home.find(top).await? else {
-                let is_share = matches!(home.place(top, &names).await?, Place::Share { .. });
-                return Ok(Vec::from_iter(is_share.then(|| ShareEntrance { path: path.to_owned(), is_copy: false })));
-            };
-            let add = |entrance| {
-                found.push(entrance);
-                Ok(())
-            };
-            let roots = vec![(top.to_owned(), attr)];
-            walk(roots, &ProgressBar::hidden(), |(path, attr)| find_entrances(home, path, attr), add).await?;
-            Ok(found)
-        })
-    }
-}
-
-async fn find_entrances(
-    home: &Tree,
-    path: OsString,
-    attr: Attr,
-) -> Result<Visited<(OsString, Attr), ShareEntrance>, RemoteError> {
-    if attr.kind != FileKind::Dir {
-        let is_entrance =
-            may_link_to_share(&attr) && matches!(home.place(&path, &names(&path)?).await?, Place::Share { .. });
-        let entrance = ShareEntrance { path: path.into(), is_copy: attr.mode != PRIMARY_LINK_MODE };
-        return Ok(Visited::leaf(is_entrance.then_some(entrance)));
-    }
-    let mut children = Vec::new();
-    let add = |Listed { name, attr, .. }| {
-        if (attr.kind == FileKind::Dir || may_link_to_share(&attr)) && !is_moved(name.as_bytes()) {
-            children.push((child(&path, &name), attr));
-        }
-    };
-    match home.scan(attr.ino, add).await {
-        Err(RemoteError::NotFound { .. }) => Ok(Visited::leaf(None)),
-        scanned => scanned.map(|()| Visited { output: None, children }),
     }
 }

@@ -2,22 +2,24 @@
 
 mod batch;
 mod connection;
-mod displaced;
 mod error;
 mod exit;
 mod file;
 mod fsspec;
 mod metadata;
+pub mod python;
 mod reader;
 mod view;
 mod watcher;
 mod writer;
 
 pub(crate) use batch::{Observer, Pair};
-pub(crate) use error::engine_kind;
+pub use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
 pub use file::File;
+pub use kfs_client::connect::Access;
 pub use metadata::{DirEntry, Metadata, Version};
+pub use proto::message::{Author, ChangeKind, FeedCursor, FileKind};
 pub use reader::Reader;
 pub use view::View;
 pub use watcher::{Event, Watcher};
@@ -25,19 +27,17 @@ pub(crate) use writer::Intent;
 pub use writer::Writer;
 
 use connection::Connection;
-use displaced::NewPaths;
 use indicatif::ProgressBar;
-use kfs_client::connect::Access;
+use kfs_base::escape::shown;
 use kfs_engines::history::when::Moment;
-use kfs_engines::history::{is_internal, original, versions};
+use kfs_engines::history::{is_internal, original};
 use kfs_engines::remote::session::SessionError;
-use kfs_engines::remote::{Entry, RemoteError, is_temporary, means_directory, names, umask};
+use kfs_engines::remote::{Entry, Move, RemoteError, is_temporary, means_directory, names, umask};
 use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::upload::Overwrite;
 use kfs_engines::watch::Select;
-use kfs_sys::text::shown;
 use proto::Name;
-use proto::message::{Delete, FeedCursor, FileKind, Op, Refusal};
+use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::fmt;
 use std::io::{Read, Write};
@@ -56,35 +56,26 @@ use std::time::SystemTime;
 /// All calls block, so they panic in an async Tokio task. Use `spawn_blocking` there.
 pub struct Kfs {
     connection: Arc<Connection>,
-    new_paths: NewPaths,
 }
 
 impl Kfs {
     /// Logs in like the `kfs` command, but never prompts. `Access::default()` uses the environment, the configuration
     /// file and the login that `kfs login` saved.
     pub fn connect(access: &Access) -> Result<Kfs> {
-        Ok(Kfs {
-            connection: Arc::new(Connection::open(access, connection::Handles::Many)?),
-            new_paths: NewPaths::default(),
-        })
+        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::Many)?) })
     }
 
     /// Like [`Kfs::connect`], for a `kfs` process that has no other handle.
     pub(crate) fn connect_only_handle(access: &Access) -> Result<Kfs> {
-        Ok(Kfs {
-            connection: Arc::new(Connection::open(access, connection::Handles::One)?),
-            new_paths: NewPaths::default(),
-        })
+        Ok(Kfs { connection: Arc::new(Connection::open(access, connection::Handles::One)?) })
     }
 
     /// Logs out, which fails open readers and writers. Reports a change that Kafka has acknowledged and then lost.
-    /// Like `kfs flush`, it also fails if this handle has put a private directory in the place of a share.
     ///
     /// Dropping the handle and all its streams logs out too. Do either before the process exits: the exit waits up to
     /// 2 s for Kafka's threads, and one that still runs then can crash it.
     pub fn close(self) -> Result<()> {
-        let shared = self.new_paths.check(&self.connection);
-        self.log_out().and(shared)
+        self.log_out()
     }
 
     /// Describes a file or directory.
@@ -98,7 +89,7 @@ impl Kfs {
     }
 
     /// Lists up to `max_depth` levels below a directory, with about one round trip per level. A directory comes before
-    /// its entries. The walk enters shares, but follows no other symlink.
+    /// its entries. The walk enters your shared folders, but no symlink, and `/Shared` only if it starts there.
     pub fn walk(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Metadata)>> {
         self.view(None).walk(path, max_depth)
     }
@@ -153,7 +144,6 @@ impl Kfs {
 
     /// Creates a directory and its missing parents. It may exist already.
     pub fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.new_paths.add(path.as_ref());
         self.create_dir_with(path.as_ref(), 0o777)
     }
 
@@ -174,17 +164,13 @@ impl Kfs {
     /// Renames atomically, and replaces a file or an empty directory at `to`, like [`std::fs::rename`].
     pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
         let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
-        self.new_paths.add(to.as_ref());
         let both = format!("cannot rename {} to {}", shown(from), shown(to));
         self.connection.run(both.as_ref(), async |home| {
-            let (source, target) = tokio::try_join!(home.enter_parent(from), home.enter(to))?;
-            anyhow::ensure!(source.root == target.root, RemoteError::CrossShare { path: shown(from) });
-            if means_directory(to) && source.resolve(from).await?.kind != FileKind::Dir {
-                anyhow::bail!(SessionError::Refused(Refusal::NotDirectory));
-            }
-            let (old, new) = tokio::try_join!(source.parent(from), target.parent(to))?;
-            let namespace = self.connection.namespace(&source);
-            namespace.durably(namespace.uploader.rename(old, new, Overwrite::Always)).await
+            let Move { source, from: old, to: new } = Box::pin(home.plan_move(from, to)).await?;
+            anyhow::ensure!(old.0.namespace() == new.dir.namespace(), RemoteError::CrossShare { path: shown(from) });
+            anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
+            let namespace = self.connection.namespace(&new.tree);
+            namespace.durably(namespace.uploader.rename(old, (new.dir, new.name), Overwrite::Always)).await
         })
     }
 
@@ -193,20 +179,12 @@ impl Kfs {
         let path = path.as_ref().as_os_str();
         self.connection.run(path, async |home| {
             let tree = home.enter_parent(path).await?;
-            let remove = async {
-                match tree.remove(path, false).await {
-                    Err(RemoteError::IsDirectory { .. }) => {
-                        let (dir, name) = tree.parent(path).await?;
-                        tree.call(path, Op::Delete(Delete::Rmdir { dir, name })).await.map(drop)
-                    }
-                    result => result,
-                }
-            };
-            self.connection.namespace(&tree).durably(remove).await
+            self.connection.namespace(&tree).durably(Box::pin(tree.remove_entry(path))).await
         })
     }
 
-    /// Removes a file, or a directory with its contents. Removing the link to a share leaves the share's files.
+    /// Removes a file, or a directory with its contents. A shared folder with members is emptied and stays, with the
+    /// directories above it; the call then fails with [`ErrorKind::HasMembers`].
     pub fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
         self.remove_all_until(path.as_ref(), std::future::pending())
     }
@@ -215,7 +193,10 @@ impl Kfs {
     pub(crate) fn remove_all_until(&self, path: &Path, cancelled: impl Future<Output = ()>) -> Result<()> {
         let path = path.as_os_str();
         self.connection.run(path, async |home| {
-            let tree = home.enter_parent(path).await?;
+            let tree = match home.enter_parent(path).await {
+                Err(RemoteError::OutsideShares { .. }) => home.clone(),
+                tree => tree?,
+            };
             let removal = async {
                 tokio::select! {
                     biased;
@@ -233,8 +214,7 @@ impl Kfs {
         self.connection.run(path, async |home| {
             let tree = home.enter(path).await?;
             tree.session.mark_now().await?;
-            let mut all = original::versions(home, &tree, path).await?;
-            all.extend(versions::list(&tree, path).await?);
+            let all = original::all_versions(home, &tree, path).await?;
             anyhow::ensure!(!all.is_empty(), SessionError::Refused(Refusal::NotFound));
             Ok(all.into_iter().map(|named| Version::new(named, tree.root.namespace())).collect())
         })

@@ -1,6 +1,5 @@
 //! The handle's descriptions of files, entries and versions.
 
-use crate::fuse::system_time;
 use kfs_engines::history::original::qualify;
 use kfs_engines::history::versions::NamedVersion;
 use kfs_engines::history::when::version_id;
@@ -25,7 +24,7 @@ pub struct Metadata {
     pub content_id: u128,
 }
 
-/// A name in a directory. A link to a share has the attributes of the share's root.
+/// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DirEntry {
@@ -57,7 +56,13 @@ impl Metadata {
         let version = rmp_serde::to_vec(&(attr.ino, attr.version, attr.size)).expect("numbers have an encoding");
         let content_id =
             u128::from_le_bytes(*blake3::hash(&version).as_bytes().first_chunk().expect("it has 32 bytes"));
-        Metadata { kind: attr.kind, size: attr.size, mode: attr.mode, modified: system_time(attr.mtime), content_id }
+        Metadata {
+            kind: attr.kind,
+            size: attr.size,
+            mode: attr.mode,
+            modified: SystemTime::from(attr.mtime),
+            content_id,
+        }
     }
 }
 
@@ -73,7 +78,7 @@ impl Version {
         let (mark, attr) = (version.first, version.attr);
         Version {
             id: qualify(version_id(&mark), attr.ino.namespace() != current),
-            time: system_time(if mark.id == MarkId::LEGACY { attr.mtime } else { mark.time }),
+            time: SystemTime::from(if mark.id == MarkId::LEGACY { attr.mtime } else { mark.time }),
             path: path.into(),
             metadata: Metadata::of(&attr),
             author: version.authors.written_by,

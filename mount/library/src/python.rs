@@ -6,7 +6,7 @@
 mod channel;
 mod requests;
 
-use crate::library::{Kfs, Result};
+use crate::{Kfs, Result};
 use channel::{Channel, receive_descriptor};
 use clap::Parser;
 use kfs_client::connect::Access;
@@ -15,7 +15,6 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::parent_id;
-use std::process::ExitCode;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -36,13 +35,9 @@ struct Args {
     access: Access,
 }
 
-/// Runs the command if `args` names it. It bypasses the main parser, which would offer it in completions.
-pub(super) fn run_if_requested(args: &[OsString]) -> Option<ExitCode> {
-    let args = Args::parse_from(args.get(1..).filter(|args| args.first().is_some_and(|name| name == "serve-python"))?);
-    Some(super::failure::conclude(run(args), false))
-}
-
-fn run(Args { protocol, access }: Args) -> anyhow::Result<()> {
+/// `args` start with the command's name.
+pub fn serve(args: &[OsString]) -> anyhow::Result<()> {
+    let Args { protocol, access } = Args::parse_from(args);
     anyhow::ensure!(protocol == PROTOCOL, "this program and the Python package differ in version; install one wheel");
     let (parent, control) = (parent_id(), io::stdin());
     set_socket_timeout(&control, Timeout::Recv, Some(PARENT_CHECK_INTERVAL))

@@ -11,7 +11,7 @@ use kfs_engines::history::when::Moment;
 use kfs_engines::remote::place::Place;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{
-    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, is_connection_failure, join, names, path_of, pipeline, walk,
+    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, gather, is_connection_failure, join, names, path_of, pipeline,
 };
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::flow::{Flow, Rate};
@@ -27,8 +27,6 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 /// The tree as it was, from [`Kfs::at`](super::Kfs::at). Its calls work like those of the handle.
-///
-/// A path may lead into a share. In the listing of a parent, though, the link to a share is only a symlink.
 #[derive(Clone)]
 pub struct View {
     pub(super) connection: Arc<Connection>,
@@ -55,7 +53,18 @@ impl View {
     pub fn list(&self, path: impl AsRef<Path>) -> Result<Vec<DirEntry>> {
         let path = path.as_ref().as_os_str();
         let children = self.connection.run(path, async |home| self.children(home, path, None).await)?;
-        Ok(children.into_iter().map(|(listed, _)| listed).collect())
+        let mut entries = Vec::from_iter(children.into_iter().map(|(listed, _)| listed));
+        entries.extend(self.shares_entry(path)?);
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// The root's entry for `/Shared`, which listings have and walks lack.
+    pub(crate) fn shares_entry(&self, dir: &OsStr) -> Result<Option<DirEntry>> {
+        self.connection.run(dir, async |home| {
+            let name = if names(dir)?.is_empty() && self.moment.is_none() { home.shares_entry().await? } else { None };
+            Ok(name.map(|name| DirEntry::new(name.as_bytes(), Metadata::VIRTUAL_DIR)))
+        })
     }
 
     /// See [`Kfs::walk`](super::Kfs::walk).
@@ -65,8 +74,8 @@ impl View {
 
     /// See [`Kfs::walk_all`](super::Kfs::walk_all).
     pub fn walk_all(&self, path: impl AsRef<Path>, max_depth: usize) -> Result<Vec<(PathBuf, Result<Metadata>)>> {
-        let (top, mut found) = (path.as_ref().as_os_str(), Vec::new());
-        self.connection.run(top, async |home| {
+        let top = path.as_ref().as_os_str();
+        let found = self.connection.run(top, async |home| {
             let visit = |(path, dir, depth): (OsString, Option<Entry>, usize)| async move {
                 let children = match self.children(home, &path, dir).await {
                     // It was removed during the walk.
@@ -88,13 +97,9 @@ impl View {
                 anyhow::Ok(Visited { output: Some(listed), children: dirs })
             };
             let roots = Vec::from_iter((max_depth > 0).then(|| (top.to_owned(), None, 1)));
-            let add = |listed: Vec<(PathBuf, Result<Metadata>)>| {
-                found.extend(listed);
-                Ok(())
-            };
-            walk(roots, &ProgressBar::hidden(), visit, add).await
+            gather(roots, &ProgressBar::hidden(), visit).await
         })?;
-        Ok(found)
+        Ok(found.into_iter().flatten().collect())
     }
 
     /// See [`Kfs::open_file`](super::Kfs::open_file).
@@ -230,9 +235,6 @@ impl View {
             Err(_) => Ok(virtual_dir(name.as_bytes())),
         };
         let mut children = pipeline(visible.map(&open)).await?;
-        if names.is_empty() && self.moment.is_none() {
-            children.extend(home.shares_entry().await?.map(|name| virtual_dir(name.as_bytes())));
-        }
         children.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
         Ok(children)
     }

@@ -2,7 +2,6 @@
 
 use super::Result;
 use super::connection::{Connection, Transfer};
-use crate::fuse::system_time;
 use anyhow::Context;
 use bytes::Bytes;
 use kfs_engines::watch::{Select, Watch, WatchError};
@@ -69,7 +68,7 @@ impl Watcher {
             file_kind: change.file_kind,
             path: path(change.path),
             from: change.from.map(path),
-            time: system_time(change.time),
+            time: SystemTime::from(change.time),
             author: change.author,
         }))
     }

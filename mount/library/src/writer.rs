@@ -194,12 +194,12 @@ pub(super) async fn store(
     allowance: &Allowance<'_>,
 ) -> anyhow::Result<Attr> {
     let uploader = &namespace.uploader;
-    let lost_before = uploader.client.lost_changes();
+    let since = uploader.client.durability().mark();
     let sent = if intent == Intent::Append { &target.for_append() } else { target };
     // Without a resume key, a failure removes the temporary file.
     let uploaded = uploader.send(sent, None, None, next, allowance, &ProgressBar::hidden()).await?;
     // A file with a gap must not replace the old one.
-    if let Err(error) = namespace.ensure_no_loss(lost_before) {
+    if let Err(error) = namespace.ensure_no_loss(since) {
         drop(uploaded);
         uploader.temporaries.clean_up().await;
         bail!(error);

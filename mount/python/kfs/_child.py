@@ -24,7 +24,7 @@ from typing import Any
 
 from ._errors import error_of
 
-#: Must equal `PROTOCOL` in mount/src/cli/python.rs.
+#: Must equal `PROTOCOL` in mount/library/src/python.rs.
 PROTOCOL = 3
 _LENGTHS = struct.Struct("<II")
 _MAX_IDLE_CHILDREN = 8
@@ -48,7 +48,7 @@ class Login:
 
 
 class Channel:
-    """A socket to the child. See mount/src/cli/python/channel.rs for its frames."""
+    """A socket to the child. See mount/library/src/python/channel.rs for its frames."""
 
     def __init__(self, login: Login) -> None:
         with _lock:

@@ -29,6 +29,7 @@ _ERRORS: dict[str, tuple[type[OSError], int]] = {
     "InvalidInput": (OSError, errno.EINVAL),
     "PermissionDenied": (OSError, errno.EACCES),
     "CrossesShares": (OSError, errno.EXDEV),
+    "HasMembers": (OSError, errno.EBUSY),
     "QuotaExceeded": (OSError, errno.EDQUOT),
     "StorageFull": (OSError, errno.ENOSPC),
     "Unavailable": (OSError, errno.ETIMEDOUT),

@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import io
+import itertools
 import os
 import posixpath
 import stat
@@ -20,13 +21,12 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import isfilelike
 
 from . import _child, _stack, _transactions
-from ._bulk import Pair, run_all, transfer_all
+from ._bulk import Failures, Pair, run_all, transfer_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
 from ._local import copy_mode, get_each, put_each, replacing
 from ._reader import Reader, read_ranges
-from ._records import At, Info, Version, decode_time, decode_version, encode_path, normalize_path
-from ._removal import Removal
+from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path, normalize_path
 from ._sources import Listing, directories, expand, outermost, pair, unfollowable
 from ._tree import MISSING, Tree, links_as_files, may_be_link
 from ._writer import Writer
@@ -57,7 +57,6 @@ class KfsFileSystem(AbstractFileSystem):
 
     Without options, it logs in like the `kfs` command. The options are that command's flags, so none holds a secret.
     `timeout` is in seconds. With `at`, the filesystem is the read-only tree of that time, version or snapshot.
-    `discard_unclosed` keeps the old content of a file that only a finalizer closes.
     """
 
     protocol = "kfs"
@@ -77,7 +76,6 @@ class KfsFileSystem(AbstractFileSystem):
         prefix: str | None = None,
         timeout: float | None = None,
         at: When | None = None,
-        discard_unclosed: bool = False,
         **kwargs: Any,
     ) -> None:
         if unknown := kwargs.keys() - _FSSPEC_OPTIONS:
@@ -90,7 +88,6 @@ class KfsFileSystem(AbstractFileSystem):
         values = {**flags, "brokers": brokers, "user": user, "prefix": prefix, "timeout": duration}
         self._login = _child.Login.capture([f"--{name}={value}" for name, value in values.items() if value is not None])
         self._at = _pin(at)
-        self._discards_unclosed = discard_unclosed
         self._scope = _transactions.scope(self._login)
         super().__init__()
 
@@ -154,6 +151,9 @@ class KfsFileSystem(AbstractFileSystem):
             if not may_be_link(error):
                 raise
             entries = [self.info(path, **kwargs)]
+        if normalize_path(path) == "/" and not (kwargs.get("at") or self._at or kwargs.get("_is_walk")):
+            shares = map(decode_info, _child.call(self._login, "shares_entry"))
+            entries = sorted([*entries, *shares], key=lambda entry: entry["name"])
         return entries if detail else [entry["name"] for entry in entries]
 
     def find(
@@ -179,7 +179,7 @@ class KfsFileSystem(AbstractFileSystem):
     ) -> Iterator[Any]:
         # fsspec omits a directory after any error, so an outage would look like an empty tree.
         on_error = _raise_unless_missing if on_error == "omit" else on_error
-        yield from super().walk(path, maxdepth, topdown, on_error, **kwargs)
+        yield from super().walk(path, maxdepth, topdown, on_error, **{**kwargs, "_is_walk": True})
 
     def exists(self, path: Path, **kwargs: Any) -> bool:
         return self._tree(kwargs.get("at")).lookup(normalize_path(path)) is not None
@@ -257,9 +257,7 @@ class KfsFileSystem(AbstractFileSystem):
             channel = on_failure.enter_context(contextlib.closing(_child.Channel(self._login)))
             create = partial(channel.call, "create", path=encode_path(path), intent=_INTENTS[mode], mode=permissions)
             old_size = create() if mode == "r+b" else self._with_parents(path, create)
-            file = Writer(
-                channel, path, autocommit, compress, mode=mode, start=old_size, discard_unclosed=self._discards_unclosed
-            )
+            file = Writer(channel, path, autocommit, compress, mode=mode, start=old_size)
             on_failure.callback(file.discard)
             if mode == "r+b" or (mode == "a+b" and old_size > 0):
                 with Reader(self._login, path, None) as old:
@@ -453,24 +451,29 @@ class KfsFileSystem(AbstractFileSystem):
         self._make_directory(normalize_path(path), exist_ok, 0o777)
 
     def rmdir(self, path: Path) -> None:
-        # The server would remove a file, or the link to a share that has files.
+        # The server would also remove a file or a symlink.
         if self._unfollowed().walk(normalize_path(path), 1):
             raise OSError(errno.ENOTEMPTY, f"{path}: the directory is not empty; use rm with recursive=True")
         self.rm_file(path)
 
     def rm_file(self, path: Path) -> None:
         self._ensure_current()
-        Removal(self._login).remove_one(normalize_path(path))
+        self._call("remove", path, recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """With `recursive`, a shared folder is emptied and stays shared. The directories above it stay too."""
+        """With `recursive`, a shared folder with members is emptied and stays, and the call fails with EBUSY."""
         self._ensure_current()
         if recursive and maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
-        if recursive:
-            Removal(self._login).remove_trees(self._match(path), maxdepth)
-        else:
-            Removal(self._login).remove_each(self._match(path))
+        paths, is_whole = self._match(path), recursive and maxdepth is None
+        if is_whole:
+            paths = outermost(paths)
+        elif recursive:
+            paths = [name for top in paths for name in self._unfollowed().find(top, maxdepth, withdirs=True) or [top]]
+        deepest_first = sorted(set(paths), key=lambda name: -name.count("/"))
+        with Failures() as failures:
+            for _, level in itertools.groupby(deepest_first, key=lambda name: name.count("/")):
+                failures.run_all(lambda name: self._call("remove", name, recursive=is_whole), list(level))
 
     def _call(self, op: str, path: Path, **arguments: object) -> Any:
         return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)

@@ -40,13 +40,12 @@ class Writer(io.BufferedIOBase):
         *,
         mode: str = "wb",
         start: int = 0,
-        discard_unclosed: bool = False,
     ) -> None:
         self.path = path
         self.mode = mode
         self._autocommit = autocommit
         self._is_dropped = False
-        self._opening = _Opening(discard_unclosed)
+        self._opening = _Opening()
         self._draft = Draft(channel, path, compress, start)
         _unclosed[self._draft] = weakref.ref(self)
 
@@ -183,12 +182,11 @@ class Writer(io.BufferedIOBase):
 class _Opening:
     """What was in progress when a file was opened, and so says nothing about it. Each doubt is a reason to discard."""
 
-    def __init__(self, discard_unclosed: bool) -> None:
+    def __init__(self) -> None:
         self.pid = os.getpid()
         self.finalizer = _stack.running_finalizer()
         self._thread = threading.current_thread()
         self._errors = [*_stack.handled_errors(), _stack.uncaught_error()]
-        self._discards_unclosed = discard_unclosed
         self._has_failed = False
 
     def note_fatal(self, error: BaseException | None) -> None:
@@ -201,7 +199,7 @@ class _Opening:
         return f"it was closed during a {type(error).__name__}; commit() publishes it even then"
 
     def doubt_dropped(self) -> str | None:
-        if self._discards_unclosed or os.getpid() != self.pid:
+        if os.getpid() != self.pid:
             return _NEVER_CLOSED
         if self._has_failed or (self._thread is threading.main_thread() and self._is_new(_stack.uncaught_error())):
             return _UNCAUGHT

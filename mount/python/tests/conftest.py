@@ -76,7 +76,7 @@ def run_dev():
         for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
             patch.setenv(name, str(top / name))
         patch.setenv("USER", USER)
-        process = subprocess.Popen(["kfs", "dev", "--share-dirs", "--data", data, mount], stdout=output, stderr=output)
+        process = subprocess.Popen(["kfs", "dev", "--data", data, mount], stdout=output, stderr=output)
         try:
             wait_until(lambda: "is mounted" in log.read_text() or process.poll() is not None)
             assert process.poll() is None, log.read_text()

@@ -108,35 +108,35 @@ def test_a_recursive_removal_empties_a_shared_folder_and_keeps_it_shared(fs, gue
     run("kfs", "share", "--rw", folder, "guest")
     for remover, path, maxdepth in [(fs, folder, None), (guest, shared, None), (fs, top, 5), (fs, top, None)]:
         fs.pipe({f"{folder}/old/file": b"old", f"{top}/above/private": b""})
-        remover.rm(path, recursive=True, maxdepth=maxdepth)
-        fs.makedirs(folder, exist_ok=True)
+        with pytest.raises(OSError, match="with members") as raised:
+            remover.rm(path, recursive=True, maxdepth=maxdepth)
+        assert raised.value.errno == errno.EBUSY
         fs.pipe(f"{folder}/new", b"new")
         assert guest.cat(shared, recursive=True) == {f"{shared}/new": b"new"}
         assert fs.exists(f"{top}/above/private") == (path != top)
 
-    # A backup made with `cp -r` has a copy of the link, whose removal must not empty the share.
-    os.symlink(f".kfs-shared/{USER}{top}", mounted / "backup")
-    with pytest.warns(UserWarning, match="only the link"):
-        fs.rm(f"{top}/backup", recursive=True)
-    with pytest.warns(UserWarning, match="only the link"):
+    os.symlink(f".kfs-shared/{USER}{top}", mounted / "link")
+    fs.rm(f"{top}/link", recursive=True)
+    with pytest.raises(OSError, match="not empty"):
         fs.rm(folder)
     assert guest.cat(f"{shared}/new") == b"new"
-    with pytest.raises(OSError, match="kfs share --adopt"):
-        fs.mkdir(folder)
     run("kfs", "unshare", shared, "guest")
+    fs.rm(f"{top}/above", recursive=True)
+    assert not fs.exists(f"{top}/above")
 
 
-def test_a_swap_of_a_shared_folder_fails_before_the_share_is_emptied(fs, guest, top):
+def test_only_a_listing_of_the_root_shows_the_shares(fs, guest, top):
     site = f"{top}{top}"
-    fs.pipe({f"{site}/index": b"old", f"{site}.new/index": b"new"})
+    fs.pipe(f"{site}/index", b"old")
     run("kfs", "share", site, "guest")
+    assert "/Shared" in guest.ls("/", detail=False)
+    walked = [*guest.find("/", withdirs=True), *guest.glob("/*"), *(name for name, _, _ in guest.walk("/"))]
+    assert not [name for name in walked if name.startswith("/Shared")]
+
+    before = fs.at("now")
     fs.mv(site, f"{site}.old")
-    with pytest.raises(OSError, match="kfs share --adopt"):
-        fs.mv(f"{site}.new", site)
-    run("kfs", "share", "--adopt", site)
-    assert not fs.exists(f"{site}.old")
-    assert guest.cat(f"/Shared/{USER}{top}/index") == b"new"
-    run("kfs", "unshare", site, "guest")
+    assert before.cat(top, recursive=True) == {f"{site}/index": b"old"}
+    run("kfs", "unshare", f"{site}.old", "guest")
 
 
 def test_a_put_that_omits_entries_stores_the_rest_and_raises(fs, top, tmp_path):

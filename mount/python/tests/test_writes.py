@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import gc
 import gzip
 import os
 import pickle
@@ -52,17 +51,11 @@ def test_an_exception_keeps_the_old_file(fs, path, kind):
 
 
 @pytest.mark.parametrize("kind", OPENERS)
-def test_a_forgotten_close_publishes_unless_an_option_forbids_it(fs, path, kind):
-    def forget(fs):
-        file = OPENERS[kind](fs, path)
-        file = file.open() if "url" in kind else file
-        file.write("new" if "text" in kind else b"new")
-
-    with pytest.warns(kfs.DiscardedWarning, match="never closed"):
-        forget(kfs.KfsFileSystem(discard_unclosed=True))
-        gc.collect()
-    assert fs.cat(path) == b"old"
-    forget(fs)
+def test_a_forgotten_close_publishes(fs, path, kind):
+    file = OPENERS[kind](fs, path)
+    file = file.open() if "url" in kind else file
+    file.write("new" if "text" in kind else b"new")
+    del file
     assert (gzip.decompress if "gzip" in kind else bytes)(fs.cat(path)) == b"new"
 
 

@@ -1,7 +1,7 @@
-//! `kfs-mount`: see `program.rs`.
+//! `kfs-mount`: see `daemon/src/program.rs`.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    proto::exit::now(mount::main())
+    kfs_base::exit::now(kfs_cli::main())
 }

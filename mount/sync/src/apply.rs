@@ -18,7 +18,7 @@ use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use journal::Journal;
 use kfs_engines::history::guesses::Guess;
-use kfs_engines::remote::files_in_flight;
+use kfs_engines::remote::{RemoteError, files_in_flight};
 use kfs_engines::transfer::upload::Overwrite;
 use proto::message::{Delete, FileKind, Op, Upload, View};
 use proto::{Ino, Name};
@@ -171,8 +171,10 @@ impl Executor<'_> {
         let (dir, name) = self.place(path)?;
         if self.items[path].is_share() {
             // Like `rmdir`, this must not hide files that a member has just added.
-            self.remote.of(old.ino()).client.catch_up(View::Getattr { ino: old.ino() }).await?;
+            self.remote.of(old.ino()).client.requests().catch_up(View::Getattr { ino: old.ino() }).await?;
             ensure!(self.remote.of(old.ino()).tree.entries(old.ino()).await?.is_empty(), Busy::Changed);
+            let has_members = self.remote.keeps_folder(old.ino().namespace()).await?;
+            ensure!(!has_members, RemoteError::HasMembers { path: path.to_string() });
         }
         let (namespace, old) = (self.remote.of(dir), self.items[path].share_link.as_deref().copied().unwrap_or(old));
         if old.is_dir() {
@@ -206,7 +208,7 @@ impl Executor<'_> {
     async fn restore_link(&self, path: &RelPath, local: Node) -> Result<Option<Ino>> {
         let (place, share) = (self.place(path)?, self.remote.links.share_of(local.id, path));
         let Some(share) = share.filter(|_| !place.0.namespace().is_share()) else { return Ok(None) };
-        self.remote.relink(share, place).await?;
+        self.remote.relink(share, path, place).await?;
         Ok(Some(Ino::root(share)))
     }
 

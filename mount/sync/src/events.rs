@@ -10,11 +10,11 @@ pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
 
 use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;
-use kfs_client::{CallError, Client, ExtensionError};
+use kfs_base::mutex::lock;
+use kfs_client::{CallError, Client};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
 use proto::NamespaceId;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
-use proto::mutex::lock;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -133,7 +133,7 @@ pub async fn repeat_during<T>(work: impl Future<Output = T>, due: impl Fn() -> I
 /// Queues the remote changes below `root`, which is `local` in the folder, until the client closes.
 pub async fn follow_feed(client: Client, root: Bytes, local: RelPath, mut after: FeedCursor, events: Arc<Events>) {
     loop {
-        match client.feed(FeedRequest::Changes { after, path: root.clone(), wait: true }).await {
+        match client.requests().feed(FeedRequest::Changes { after, path: root.clone(), wait: true }).await {
             Ok(FeedResponse::Page { changes, next, is_head }) => {
                 for change in changes.into_iter().filter_map(hide_temporary) {
                     let paths = change.from.iter().chain([&change.path]).filter_map(|path| {
@@ -149,10 +149,10 @@ pub async fn follow_feed(client: Client, root: Bytes, local: RelPath, mut after:
                     tokio::time::sleep(PAGE_INTERVAL).await;
                 }
             }
-            Err(ExtensionError::Call(CallError::Closed)) => return,
+            Err(CallError::Closed) => return,
             // The scan replaces the missed changes, or reports the error.
             _ => {
-                after = client.feed_head().await.map_or(after, |(head, _)| head);
+                after = client.requests().feed_head().await.map_or(after, |(head, _)| head);
                 events.push(|queue| {
                     queue.scope.add_tree(local.clone());
                     queue.feed.add_change(local.clone());

@@ -82,6 +82,7 @@ impl Options {
 }
 
 pub async fn connect(login: Login, monitor: &Monitor, retries: bool) -> Result<Remote> {
+    let mut has_waited = false;
     loop {
         let login = login.clone();
         let attempt =
@@ -91,10 +92,13 @@ pub async fn connect(login: Login, monitor: &Monitor, retries: bool) -> Result<R
             Err(error) => error,
         };
         let is_outage = match error.downcast_ref() {
+            // After an outage, the first server may reply before the others have been upgraded.
+            Some(RemoteError::Connect(ConnectError::OldServers { .. })) => has_waited,
             Some(RemoteError::Connect(error)) => matches!(error, ConnectError::NoServer { .. } | ConnectError::Log(_)),
             _ => true,
         };
         ensure!(retries && is_outage, error);
+        has_waited = true;
         monitor.set_problem(Some(format!("{error:#}")));
         tokio::time::sleep(RECONNECT_DELAY).await;
     }

@@ -1,4 +1,4 @@
-//! The remote namespaces of a folder: that of its root, and each share that a link below the root leads to.
+//! The remote namespaces of a folder: that of its root, and that of each shared directory below it.
 
 mod keys;
 mod links;
@@ -9,14 +9,15 @@ use crate::events::{Events, follow_feed};
 use crate::local::Disk;
 use crate::model::{Busy, Node, RelPath, is_reserved};
 use crate::state::{Note, Pairing, State};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use keys::ShareKeys;
 use kfs_client::Client;
 use kfs_engines::history::renames::path_of;
+use kfs_engines::history::restore::folders;
 use kfs_engines::remote::git_marker;
-use kfs_engines::remote::place::{Place, is_visible, link_target, locate, share_path};
+use kfs_engines::remote::place::{Place, is_folder, is_own, is_visible, link_target, locate, share_path};
 use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, Tree, join, names};
 use kfs_engines::transfer::download::Download;
@@ -24,7 +25,7 @@ use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::{Overwrite, Uploader};
 use links::Links;
 use proto::chunk::CHUNK_BYTES;
-use proto::message::{Attr, FileKind, Op, ShareInfo, View};
+use proto::message::{Attr, FileKind, Op, Role, ShareInfo, View};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -32,6 +33,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::task::JoinSet;
+
+const LOST: &str = "its share was deleted, or you are not a member; move any local copy out of this folder, then \
+    remove any remote link with `kfs rm`";
 
 pub struct Namespace {
     pub client: Client,
@@ -53,7 +57,7 @@ pub struct Namespaces {
     entrances: BTreeMap<NamespaceId, RelPath>,
     has_new_entrance: bool,
     /// The user's shares, as last requested.
-    visible: Vec<ShareInfo>,
+    listed: Vec<ShareInfo>,
     remote_root: OsString,
     tag: String,
     /// `None` if sync follows no changes.
@@ -66,8 +70,10 @@ pub enum Entrance {
         /// Changes before now have produced no events for this path.
         is_new: bool,
     },
+    /// The link is not the share's folder.
+    Symlink,
     Closed(&'static str),
-    /// The user is a member, but the share's key has changed or cannot be decrypted.
+    /// The user is a member, but is suspended, or the share's key has changed or cannot be decrypted.
     Locked(anyhow::Error),
 }
 
@@ -85,7 +91,7 @@ impl Namespaces {
         let mut top = Namespace::new(Tree::clone(remote), &pairing.tag);
         if let Some(events) = events.clone() {
             top.follow(remote.feed_path(&pairing.remote)?, RelPath::default(), &events).await?;
-            let mut changes = remote.client.home().share_changes();
+            let mut changes = remote.client.home().account().share_changes();
             top.tasks.spawn(async move {
                 while changes.changed().await.is_ok() {
                     events.push(|queue| queue.scope.add_everything());
@@ -100,7 +106,7 @@ impl Namespaces {
             shares: BTreeMap::new(),
             entrances: state.load(Note::Entrances)?,
             has_new_entrance: false,
-            visible: Vec::new(),
+            listed: Vec::new(),
             remote_root: pairing.remote.clone(),
             tag: pairing.tag.clone(),
             events,
@@ -110,6 +116,11 @@ impl Namespaces {
     /// The namespace of an inode from the current scan.
     pub fn of(&self, ino: Ino) -> &Namespace {
         self.shares.get(&ino.namespace()).unwrap_or(&self.top)
+    }
+
+    pub fn home(&self) -> Tree {
+        let client = self.top.client.home();
+        Tree::live(Session::Direct(client.clone()), client.root())
     }
 
     pub fn shares(&self) -> impl Iterator<Item = &Namespace> {
@@ -122,11 +133,11 @@ impl Namespaces {
 
     /// Updates the user's roles, and leaves the shares that are no longer accessible. No scan may be in use.
     pub async fn refresh(&mut self) -> Result<()> {
-        self.visible.clear();
+        self.listed.clear();
         if self.all().any(|namespace| namespace.client.namespace().is_share()) {
-            self.list_shares().await?;
+            self.listed = self.home().shares().await?;
         }
-        let role = |id: NamespaceId| self.visible.iter().find(|share| share.namespace == id)?.role;
+        let role = |id| self.listed.iter().find(|share| share.namespace == id && own_suspension(share).is_none())?.role;
         self.shares.retain(|id, _| role(*id).is_some());
         for namespace in self.shares.values_mut().chain([&mut self.top]) {
             namespace.is_read_only = role(namespace.client.namespace()).is_some_and(|role| !role.can_write());
@@ -136,34 +147,35 @@ impl Namespaces {
 
     /// Whether a directory above the folder's has git's marker.
     pub async fn find_git_marker(&mut self) -> Result<bool> {
-        let home = self.top.client.home();
-        let home = Tree::live(Session::Direct(home.clone()), home.root());
-        let found = git_marker::find_above(&home, &self.top.tree, &self.remote_root).await?;
+        let found = git_marker::find_above(&self.home(), &self.top.tree, &self.remote_root).await?;
         self.has_outer_git_marker = found.is_some_and(|id| id != self.top.client.namespace());
         Ok(found.is_some())
     }
 
-    /// Follows the link at `path`, which has this target.
-    pub async fn enter(&mut self, path: &RelPath, target: &[u8]) -> Result<Entrance> {
-        let find = |shares: &[ShareInfo]| shares.iter().find(|share| link_target(share) == target).cloned();
-        if find(&self.visible).is_none() {
-            self.list_shares().await?;
+    /// Enters the share whose folder is at `path`. Another link counts only if it `has_local_dir`, or has had one.
+    pub async fn enter(&mut self, path: &RelPath, link: &Attr, target: &[u8], has_local_dir: bool) -> Result<Entrance> {
+        let is_target = |share: &ShareInfo| link_target(share) == target;
+        if find_share(&self.listed, is_target).is_none_or(|share| own_suspension(&share).is_some()) {
+            self.listed = self.home().shares().await?;
         }
-        let Some(share) = find(&self.visible) else {
-            return Ok(Entrance::Closed(
-                "its share was deleted, or you are not a member; move any local copy out of this folder, then remove \
-                 the link with `kfs rm`",
-            ));
+        let is_followed = has_local_dir || self.links.root_behind(link.ino).is_some();
+        let share = match find_share(&self.listed, is_target) {
+            Some(share) if is_followed || is_folder(link, target, &share, false) => share,
+            None if is_followed || link.folder_of().is_some() => return Ok(Entrance::Closed(LOST)),
+            _ => return Ok(Entrance::Symlink),
         };
+        if let Some(reason) = own_suspension(&share) {
+            return Ok(Entrance::Locked(anyhow!(reason)));
+        }
         let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
-        if self.has_other_link(id, path).await? {
+        if self.has_other_link(&share, path).await? {
             return Ok(Entrance::Closed(
-                "another link in this folder leads to the same share; remove one with `kfs rm`",
+                "another path in this folder leads to the same share; run `kfs rm` on the one that is a symlink",
             ));
         }
         let is_new = known != Some(path) || !self.shares.contains_key(&id);
         if is_new {
-            if let Err(error) = self.top.client.home().share_keys(&share) {
+            if let Err(error) = self.top.client.home().account().share_keys(&share) {
                 return Ok(Entrance::Locked(error.into()));
             }
             let mut namespace = Namespace::new(self.top.tree.in_share(id, 0).await?, &self.tag);
@@ -180,18 +192,21 @@ impl Namespaces {
         Ok(Entrance::Open { root: Box::new(self.shares[&id].stat(path, Ino::root(id)).await?), is_new })
     }
 
-    /// Puts the folder's link to a share into this remote directory, under this name.
-    pub async fn relink(&self, id: NamespaceId, place: (Ino, Name)) -> Result<()> {
-        let mut shares = self.top.client.home().shares().await?;
-        shares.retain(is_visible);
-        let share = shares.iter().find(|share| share.namespace == id).context(
-            "it is the copy of a share that was deleted, or of which you are not a member; move its files to another directory, and delete it",
-        )?;
+    /// Whether the share has members now, so that its directory has to stay.
+    pub async fn keeps_folder(&self, id: NamespaceId) -> Result<bool> {
+        Ok(self.home().shares().await?.iter().any(|share| share.namespace == id && share.keeps_folder()))
+    }
+
+    /// Puts a share's directory back on the server at `path`, which has this remote directory and name.
+    pub async fn relink(&self, id: NamespaceId, path: &RelPath, place: (Ino, Name)) -> Result<()> {
+        let share = &find_share(&self.home().shares().await?, |share| share.namespace == id).context(LOST)?;
         let Namespace { tree, uploader, .. } = &self.top;
         let root = tree.resolve(&self.remote_root).await?.ino;
         if let Some(other) = search::path_in(self, root, self.links.link_to(Ino::root(id))).await? {
             let other = join(&self.remote_root, other.as_path().as_os_str());
             uploader.rename(tree.parent(&other).await?, place, Overwrite::Never).await?;
+        } else if is_own(share, root) && share.folder.link().is_none() {
+            folders::create(tree, &join(&self.remote_root, path.as_path().as_os_str()), share).await?;
         } else {
             uploader.create(place, FileKind::Symlink, 0o777, Some(&link_target(share))).await?;
         }
@@ -208,9 +223,8 @@ impl Namespaces {
             let start = top.root_path(old.as_os_str())?;
             return Ok(new.map(|new| join(&start, new.as_path().as_os_str())));
         }
-        let shares = self.top.client.home().shares().await?;
-        let share = shares.iter().find(|share| share.namespace == root.namespace() && is_visible(share));
-        let Some(share) = share else { return Ok(None) };
+        let shares = self.home().shares().await?;
+        let Some(share) = &find_share(&shares, |share| share.namespace == root.namespace()) else { return Ok(None) };
         let tree = top.in_share(share.namespace, 0).await?;
         let Some(attr) = tree.linked_inode(old.as_os_str(), root).await? else { return Ok(None) };
         let Some(inner) = path_of(&tree, "/".as_ref(), attr).await? else { return Ok(None) };
@@ -250,22 +264,16 @@ impl Namespaces {
         }
     }
 
-    async fn has_other_link(&self, id: NamespaceId, path: &RelPath) -> Result<bool> {
-        let Some(other) = self.entrances.get(&id).filter(|known| *known != path) else { return Ok(false) };
+    async fn has_other_link(&self, share: &ShareInfo, path: &RelPath) -> Result<bool> {
+        let Some(other) = self.entrances.get(&share.namespace).filter(|known| *known != path) else { return Ok(false) };
         let names = names(&join(&self.remote_root, other.as_path().as_os_str()))?;
-        let place = locate(&self.top.tree.session, &names, &self.visible).await?;
-        Ok(matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()))
+        let place = locate(&self.top.tree.session, &names, std::slice::from_ref(share)).await?;
+        Ok(matches!(place, Place::Share { depth, .. } if depth == names.len()))
     }
 
     /// The directory that a share was made from. `None` if the last list of shares lacks it.
     pub fn origin_of(&self, id: NamespaceId) -> Option<Ino> {
-        self.visible.iter().find(|share| share.namespace == id).map(|share| share.origin)
-    }
-
-    pub async fn list_shares(&mut self) -> Result<()> {
-        self.visible = self.top.client.home().shares().await?;
-        self.visible.retain(is_visible);
-        Ok(())
+        self.listed.iter().find(|share| share.namespace == id).map(|share| share.origin)
     }
 }
 
@@ -318,10 +326,19 @@ impl Namespace {
     }
 
     async fn follow(&mut self, root: Bytes, local: RelPath, events: &Arc<Events>) -> Result<()> {
-        let (cursor, _) = self.client.feed_head().await?;
+        let (cursor, _) = self.client.requests().feed_head().await?;
         // The feed announces whatever a mount has not sent yet, so scans need not interrupt it.
-        self.client.skip_recalls();
+        self.client.requests().skip_recalls();
         self.tasks.spawn(follow_feed(self.client.clone(), root, local, cursor, Arc::clone(events)));
         Ok(())
     }
+}
+
+/// Why the user has to wait for the share's owner, after a restore of the server.
+pub fn own_suspension(share: &ShareInfo) -> Option<String> {
+    kfs_client::suspension(share).filter(|_| share.role != Some(Role::Owner))
+}
+
+fn find_share(shares: &[ShareInfo], is_wanted: impl Fn(&ShareInfo) -> bool) -> Option<ShareInfo> {
+    shares.iter().find(|share| is_wanted(share) && is_visible(share)).cloned()
 }

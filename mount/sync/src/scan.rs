@@ -116,8 +116,8 @@ struct Entry {
     unsupported: Option<&'static str>,
     /// The remote file's full mode. With an ACL, it has more bits than the node's mode.
     remote_mode: u32,
-    /// The target of a remote link to a share.
-    share: Option<Bytes>,
+    /// A remote link to a share, and its target.
+    share: Option<Box<(Attr, Bytes)>>,
     is_read_only: bool,
 }
 
@@ -271,16 +271,19 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    /// Replaces a link with the root of its share.
+    /// Replaces a share's folder with the root of that share.
     async fn enter_share(&mut self, path: &RelPath, entry: &mut Entry, namespaces: &mut Namespaces) -> Result<()> {
-        let Some(target) = entry.share.take().filter(|_| entry.item.skip.is_none()) else { return Ok(()) };
+        let Some(share) = entry.share.take().filter(|_| entry.item.skip.is_none()) else { return Ok(()) };
         if let Some(own) = Pairing::load(&self.disk.join(path)).transpose() {
             entry.unsupported = Some("it is a share that is paired as a folder of its own");
             entry.item.skip = own.is_err().then_some(Skip::Unreadable);
             self.found.errors.extend(own.err().map(|error| (path.clone(), error)));
             return Ok(());
         }
-        match namespaces.enter(path, &target).await? {
+        let (link, target) = *share;
+        let has_local_dir = entry.item.before(Side::Local).or(entry.item.now.local).is_some_and(|node| node.is_dir());
+        match namespaces.enter(path, &link, &target, has_local_dir).await? {
+            Entrance::Symlink => return Ok(()),
             Entrance::Open { root, is_new } => {
                 entry.item.share_link = entry.item.now.remote.map(Box::new);
                 entry.is_read_only = namespaces.of(root.ino).is_read_only;

@@ -12,7 +12,7 @@ pub use stored::Stored;
 use crate::model::{Base, Hash, Node, Pause, RelPath, Side, Sketch};
 use anyhow::{Context, Result, anyhow};
 use index::{IDS, INDEX};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::FeedCursor;
 use proto::{Epoch, Ino, NamespaceId};
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, TableDefinition};
@@ -75,7 +75,7 @@ pub enum Note {
     UnfinishedMoves = 9,
     HasLostRecords = 10,
     Checkpoints = 13,
-    ShareClaims = 14,
+    // 0.1 has stored a value under 14, so that key cannot be reused.
     WatchedMoves = 15,
     Secrets = 20,
     WithheldCauses = 21,
@@ -164,7 +164,6 @@ impl State {
         self.write(|writer| {
             if writer.meta.root != root {
                 writer.notes.remove(Note::ShareLinks as u8)?;
-                writer.notes.remove(Note::ShareClaims as u8)?;
             }
             writer.meta =
                 Meta { root, identity: writer.meta.identity, commits: writer.meta.commits + 1, ..Meta::default() };

@@ -20,12 +20,12 @@ use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
 use commands::Commands;
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
 use kfs_client::Client;
-use kfs_client::speed::Speed;
+use kfs_client::Speed;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
-use kfs_sys::text::shown;
-use proto::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -284,11 +284,11 @@ impl Monitor {
     pub(super) fn report(&self) -> Report {
         let live = lock(&self.live);
         let mut report = Report { kafka: kfs_client::kafka::status(), ..live.report.clone() };
-        report.speed = live.client.as_ref().map(Speed::of);
+        report.speed = live.client.as_ref().map(|client| client.health().speed());
         if let Some(progress) = live.progress.upgrade() {
             (report.bytes_done, report.bytes_total) = (progress.position(), progress.length().unwrap_or(0));
         }
-        let is_offline = live.client.as_ref().is_none_or(Client::is_offline);
+        let is_offline = live.client.as_ref().is_none_or(|client| client.health().is_offline());
         // During a transfer, the queue mostly holds the echoes of finished files.
         if is_offline || report.state != Phase::Syncing {
             report.pending.add(self.events.queue().scope.paths().map(|path| (path, "")));

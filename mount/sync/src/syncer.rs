@@ -14,7 +14,7 @@ use crate::local::{Disk, conflict};
 use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
-use crate::remote::Namespaces;
+use crate::remote::{Namespaces, own_suspension};
 use crate::safety::{Deletions, Dependencies, Differences, Filling, Repositories, held_message};
 use crate::scan::moves::unfinished::{self, Unfinished};
 use crate::scan::relocated;
@@ -24,9 +24,9 @@ use crate::status::growing::Growing;
 use crate::status::{List, MAX_LISTED, Monitor, Phase, Question, flush};
 use crate::{Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
-use kfs_client::{CallError, ExtensionError};
+use kfs_base::escape::shown;
+use kfs_client::CallError;
 use kfs_engines::remote::Remote;
-use kfs_sys::text::shown;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -216,7 +216,7 @@ impl<'a> Syncer<'a> {
 
     async fn make_durable(&self) -> Result<()> {
         for namespace in self.remote.all() {
-            namespace.client.sync(&namespace.client.patience()).await?;
+            namespace.client.durability().sync(&namespace.client.patience()).await?;
         }
         Ok(())
     }
@@ -298,18 +298,18 @@ impl<'a> Syncer<'a> {
         }
         ensure!(!self.args.once && !error.is::<Fatal>() && !error.is::<RootShared>(), error);
         self.disk.check_root()?;
-        if let Err(ExtensionError::Call(CallError::ShutOut)) = self.remote.top.client.feed_head().await {
-            self.check_access().await?;
-        }
-        self.monitor.set_problem(Some(format!("{error:#}")));
+        let is_shut_out = matches!(self.remote.top.client.requests().feed_head().await, Err(CallError::ShutOut));
+        let suspension = if is_shut_out { self.check_access().await? } else { None };
+        self.monitor.set_problem(Some(suspension.unwrap_or_else(|| format!("{error:#}"))));
         tokio::time::sleep(ERROR_DELAY).await;
         Ok(())
     }
 
     /// Ends sync if the login or the share is still inaccessible. Access may have returned since the server refused it.
-    async fn check_access(&self) -> Result<()> {
+    /// A suspended member keeps trying, and gets the reason.
+    async fn check_access(&self) -> Result<Option<String>> {
         let (client, path) = (&self.remote.top.client, shown(&self.pairing.remote));
-        let shares = match client.home().shares().await {
+        let shares = match client.home().account().shares().await {
             Ok(shares) => shares,
             Err(error) if error.is_revoked() => bail!(Fatal(
                 "access has been revoked, the user is disabled or the password has changed; the local files are kept: \
@@ -317,17 +317,17 @@ impl<'a> Syncer<'a> {
                     .to_owned()
             )),
             // The next round asks again.
-            Err(_) => return Ok(()),
+            Err(_) => return Ok(None),
         };
-        let id = client.namespace();
+        let share = shares.iter().find(|share| share.namespace == client.namespace() && share.role.is_some());
         ensure!(
-            !id.is_share() || shares.iter().any(|share| share.namespace == id && share.role.is_some()),
+            share.is_some() || !client.namespace().is_share(),
             Fatal(format!(
                 "{path} is no longer shared with you; the local files are kept, and replaced ones are in .kfs/trash: \
                  ask its owner for access"
             ))
         );
-        Ok(())
+        Ok(share.and_then(own_suspension))
     }
 
     fn next_scope(&mut self) -> Scope {
@@ -479,7 +479,7 @@ impl<'a> Syncer<'a> {
             report.exposed = List::with_reasons(self.exposed.advice());
             let survey = &self.survey;
             report.polled_at =
-                survey.warning().map(|_| humantime::format_rfc3339_seconds(survey.scanned_at()).to_string());
+                survey.warning().and(jiff::Timestamp::try_from(survey.scanned_at()).ok()).map(|at| format!("{at:.0}"));
             report.conflicts = List::of(survey.conflicts.iter());
             report.ignored = List::of(survey.ignored.iter());
             let stuck = || survey.unfinished.stuck().map(|path| (path, unfinished::REASON));

@@ -3,10 +3,10 @@
 //! The record has only flags and paths, and no secret.
 
 use super::without_credential;
+use kfs_base::small_file::{Survives, replace_private};
 use kfs_client::connect::{SavedLogin, load_config, logins_dir};
-use proto::config::invitation::Invitation;
-use proto::config::{Config, Options};
-use proto::small_file::{Survives, replace_private};
+use kfs_config::invitation::Invitation;
+use kfs_config::{Config, Options};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -59,7 +59,7 @@ impl Attempt {
         let file = logins_dir()?.join(FILE);
         file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_AGE)?;
         let Attempt { brokers, prefix, user, config, password_file, invitation_file, .. } =
-            serde_json::from_str(&proto::text::read_file(&file, MAX_BYTES).ok()?).ok()?;
+            serde_json::from_str(&kfs_base::text::read_file(&file, MAX_BYTES).ok()?).ok()?;
         let mut flags = Options { brokers, prefix, user, config, password_file, ..Options::default() };
         flags.mount.timeout = timeout;
         Some(Attempt::new(&flags, invitation_file.as_deref()).and_then(|attempt| attempt.settings(&flags)))

@@ -3,16 +3,16 @@
 use super::attempt::{Attempt, Settings};
 use super::{change_password, device_of, is_rejected, with_client};
 use anyhow::{Context, bail, ensure};
+use kfs_base::escape::{quoted, shown};
+use kfs_base::{errln, outln};
 use kfs_client::connect::{Access, Login, SavedLogin, user_of};
 use kfs_client::{Client, Secret};
+use kfs_config::{Config, Options, exposes_secret, is_world_readable, kafka_table};
+use kfs_kafka::admin::doctor;
 use kfs_sys::options::Source;
-use kfs_sys::text::{quoted, shown};
-use proto::config::{Config, Options, exposes_secret, is_world_readable, kafka_table};
 use proto::log::LogError;
-use proto::log::kafka::doctor;
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{Device, UserName};
-use proto::{errln, outln};
 use std::io::{IsTerminal, stderr, stdin};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -157,7 +157,7 @@ async fn register(
     user: &UserName,
     name: Option<String>,
 ) -> anyhow::Result<String> {
-    let devices = client.devices().await?;
+    let devices = client.account().devices().await?;
     let is_free = |name: &String| devices.iter().all(|device| device.name != *name);
     let device = match name {
         Some(name) if is_free(&name) => name,
@@ -170,7 +170,7 @@ async fn register(
     let _ = std::fs::remove_file(saved.credential());
     // Write the credential before registering it, so that the next `kfs login` finds it after an interruption.
     credential.write(&saved.credential())?;
-    client.add_device(&credential).await.context("cannot register this device")?;
+    client.account().add_device(&credential).await.context("cannot register this device")?;
     Ok(credential.device.clone())
 }
 

@@ -4,13 +4,13 @@
 
 use super::call;
 use anyhow::{Context, Result, anyhow, ensure};
+use kfs_base::escape::{quoted, shown};
+use kfs_base::outln;
+use kfs_base::small_file::{Survives, commit, replace_private};
 use kfs_client::connect::SavedLogin;
+use kfs_config::{Options, kafka_table};
 use kfs_sys::mountinfo::{self, MountEntry, PROBE_TIMEOUT, ProbeResult, probe};
-use kfs_sys::text::{quoted, shown};
 use kfs_sys::utab;
-use proto::config::{Options, kafka_table};
-use proto::outln;
-use proto::small_file::{Survives, commit, replace_private};
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -42,20 +42,22 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let (credential, settings) = (format!("{name}.cred"), format!("{name}.toml"));
     let source = format!("{}@{}", saved.user, config.brokers()?.replace(' ', ""));
     let mut options =
-        format!("_netdev,nosuid,nodev,allow_other,share_dirs,{IDMAP}{owner}credential={credential},config={settings}");
+        format!("_netdev,nosuid,nodev,allow_other,{IDMAP}{owner}credential={credential},config={settings}");
     options.extend(extra.map(|extra| format!(",{extra}")));
     let has_systemd = Path::new("/run/systemd/system").is_dir();
     // The machine must boot although Kafka is down.
     let at_boot = format!("{options},{}", if has_systemd { "noauto,x-systemd.automount" } else { "bg" });
     let line = fstab_line(&source, &dir, &at_boot);
-    let line_of_0_1 = fstab_line(&source, &dir, &at_boot.replacen(IDMAP, "", 1));
+    let line_of_0_1 = |options: &str| fstab_line(&source, &dir, &at_boot.replacen(IDMAP, options, 1));
+    let lacks_idmap = |entry: &[u8]| entry == line_of_0_1("") || entry == line_of_0_1("share_dirs,");
+    let is_current = |entry: &[u8]| entry == line || entry == line_of_0_1(&format!("share_dirs,{IDMAP}"));
 
     let mut fstab =
         File::options().read(true).append(true).create(true).open(FSTAB).context("cannot open /etc/fstab")?;
     let table = fs::read(FSTAB)?;
     let existing = table.split(|byte| *byte == b'\n').find(|entry| mountpoint(entry).as_ref() == Some(&dir));
     ensure!(
-        existing.is_none_or(|entry| entry == line || entry == line_of_0_1),
+        existing.is_none_or(|entry| is_current(entry) || lacks_idmap(entry)),
         "{FSTAB} has another line for {}; remove it first",
         shown(&dir)
     );
@@ -69,7 +71,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
         replace_private(file.as_ref(), content, Survives::OldOrNew).with_context(|| format!("cannot write {file}"))?;
     }
     if let Some(existing) = existing {
-        if existing != line {
+        if lacks_idmap(existing) {
             replace_line(&table, existing, &line).context("cannot write /etc/fstab")?;
             reload_units(has_systemd)?;
             outln!("added idmap=user to the line in {FSTAB}; it applies from the next mount")?;
@@ -86,7 +88,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     reload_units(has_systemd)?;
     outln!("wrote {credential} and {settings}")?;
     outln!("mounted {}; its mode 700 keeps other local users out", shown(&dir))?;
-    Ok(outln!("added to {FSTAB}:\n{}", kfs_sys::text::printable(&line))?)
+    Ok(outln!("added to {FSTAB}:\n{}", kfs_base::escape::printable(&line))?)
 }
 
 fn fstab_line(source: &str, dir: &Path, options: &str) -> Vec<u8> {

@@ -5,10 +5,10 @@
 
 use super::call;
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::{quoted, shown};
+use kfs_base::outln;
 use kfs_client::connect::logins_dir;
 use kfs_sync::Pairing;
-use kfs_sys::text::{quoted, shown};
-use proto::outln;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@
 
 use super::data::DataDir;
 use anyhow::Context;
-use kfs_sys::text::quoted;
+use kfs_base::escape::quoted;
 use std::path::Path;
 
 pub(super) struct Shell<'a> {
@@ -84,7 +84,7 @@ Share the folder, and read it as the second user:
 Sync it with an ordinary folder:
   kfs sync ~/kfs-copy --init /team --once
 Mount a second time:
-  mkdir -p ~/kfs-second && kfs-mount -o share_dirs ~/kfs-second"
+  mkdir -p ~/kfs-second && kfs-mount ~/kfs-second"
         )
     }
 

@@ -1,10 +1,9 @@
 //! `kfs find -delete`: removes the matches after the search, deepest first. As in find(1), a directory must be empty.
 
 use anyhow::Result;
-use kfs_engines::remote::{Entry, RemoteError, pipeline};
-use kfs_engines::report::{Failures, Reporter};
-use kfs_sys::text::shown;
-use proto::message::{Delete, Op, Refusal};
+use kfs_engines::remote::{Child, Entry, RemoteError, Tree, pipeline};
+use kfs_engines::report::Failures;
+use proto::message::Refusal;
 use proto::{Ino, Name};
 use std::cmp::Reverse;
 use std::path::Path;
@@ -18,14 +17,14 @@ pub struct Match {
 }
 
 /// Returns the deleted entries.
-pub async fn delete(mut matches: Vec<Match>, failures: &Failures<'_>, reporter: &dyn Reporter) -> Result<Vec<Entry>> {
+pub async fn delete(home: &Tree, mut matches: Vec<Match>, failures: &Failures<'_>) -> Result<Vec<Entry>> {
     let step = |found: &Match| found.entry.is_dir().then(|| Reverse(Path::new(&found.entry.path).iter().count()));
     matches.sort_by_key(step);
     let mut deleted = Vec::new();
     while let Some(first) = matches.first().map(step) {
         let count = matches.partition_point(|found| step(found) == first);
         let remove = async |found: Match| {
-            let is_deleted = failures.check(delete_one(&found, reporter).await)?;
+            let is_deleted = failures.check(delete_one(home, &found).await)?;
             Ok((is_deleted == Some(true)).then_some(found.entry))
         };
         deleted.extend(pipeline(matches.drain(..count).map(&remove)).await?.into_iter().flatten());
@@ -33,22 +32,21 @@ pub async fn delete(mut matches: Vec<Match>, failures: &Failures<'_>, reporter: 
     Ok(deleted)
 }
 
-async fn delete_one(found: &Match, reporter: &dyn Reporter) -> Result<bool, RemoteError> {
+async fn delete_one(home: &Tree, found: &Match) -> Result<bool, RemoteError> {
     let Entry { tree, path, attr } = &found.entry;
-    if attr.ino == tree.root {
-        if attr.ino.namespace().is_share() && !found.is_tentative {
-            reporter.notice(format!("kept {}: it is a share; `kfs unshare` ends that", shown(path)));
-        }
-        return Ok(false);
-    }
-    let (dir, name) = match found.place.clone() {
-        Some(place) => place,
-        None => tree.parent(path).await?,
+    let (child, place) = match found.place.clone() {
+        _ if attr.ino == tree.root => match home.child_at(path).await {
+            Ok((child, place)) if child.folder.is_some() => (child, place),
+            Err(error @ RemoteError::Failed { .. }) => return Err(error),
+            // This is the home's root, or a share that the command names by another path than its folder.
+            _ => return Ok(false),
+        },
+        Some(place) => (Child::from(found.entry.clone()), place),
+        None => (Child::from(found.entry.clone()), tree.parent(path).await?),
     };
-    let delete = if found.entry.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-    match tree.call(path, Op::Delete(delete)).await {
+    match child.remove(place).await {
         Err(RemoteError::NotFound { .. }) => Ok(false),
         Err(RemoteError::Refused { refusal: Refusal::NotEmpty, .. }) if found.is_tentative => Ok(false),
-        deleted => deleted.map(|_| true),
+        deleted => deleted.map(|()| true),
     }
 }

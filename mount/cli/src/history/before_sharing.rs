@@ -2,13 +2,13 @@
 
 use super::restore::{PUBLISHES, list_published};
 use anyhow::{Context, Result};
+use kfs_base::consent::can_ask;
+use kfs_base::escape::{quoted, shown};
 use kfs_engines::history::before_sharing::OriginalFolder;
 use kfs_engines::history::original;
 use kfs_engines::history::restore::{Source, Target};
 use kfs_engines::history::when::version_id;
 use kfs_engines::remote::Tree;
-use kfs_sys::text::{quoted, shown};
-use proto::consent::can_ask;
 use proto::message::FileKind;
 use std::ffi::OsStr;
 

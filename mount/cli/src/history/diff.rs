@@ -1,16 +1,16 @@
 //! `kfs diff`: a unified diff of a text file, or the changed names in a directory.
 
-use crate::cli::list::to_json;
-use crate::cli::terminal::Terminal;
+use crate::list::to_json;
 use crate::location::FolderSync;
+use crate::terminal::Terminal;
+use kfs_base::escape::printable;
+use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_engines::history::compare::{self, Change, Pair};
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
-use kfs_engines::remote::{Pattern, Tree};
-use kfs_sys::text::printable;
-use proto::message::{Attr, FileKind};
-use proto::outln;
+use kfs_engines::remote::{Entry, Pattern, Tree};
+use proto::message::{Attr, FileKind, When};
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
@@ -47,9 +47,11 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
         let open = async |at: &Moment| past::open(home, live, from_ref(&path), at, terminal).await;
         let (old, new) = match (&args.at, &args.to) {
             (Some(at), Some(to)) => (Some(open(at).await?), open(to).await?),
-            (Some(at), None) => (Some(open(at).await?), live.at(live.session.mark_now().await?)),
+            (Some(at), None) => {
+                (Some(open(at).await?), live.at_with_shares(live.session.mark_now().await?, Some(When::Now)))
+            }
             (None, _) if path != args.path && live.kind_at(&path).await? == Some(FileKind::Dir) => {
-                proto::errln!("kfs: skipped the directory {}, which needs --at", printable(path.as_bytes()));
+                kfs_base::errln!("kfs: skipped the directory {}, which needs --at", printable(path.as_bytes()));
                 continue;
             }
             (None, _) => {
@@ -59,7 +61,7 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
         };
         match old {
             Some(old) => print_diff(old, new, &path, args).await?,
-            None => proto::errln!("kfs: history has no earlier version of {}", printable(path.as_bytes())),
+            None => kfs_base::errln!("kfs: history has no earlier version of {}", printable(path.as_bytes())),
         }
     }
     Ok(())
@@ -67,26 +69,29 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
 
 async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> anyhow::Result<()> {
     let shown = printable(path.as_bytes());
-    let (before, after) = tokio::try_join!(old.find(path), new.find(path))?;
-    anyhow::ensure!(before.is_some() || after.is_some(), "{shown}: no such file or directory in either version");
+    let top = Pair::open(&old, &new, path).await?;
+    anyhow::ensure!(
+        top.before.is_some() || top.after.is_some(),
+        "{shown}: no such file or directory in either version"
+    );
     if !args.json
-        && let Some(before) = text(&old, path, before.as_ref()).await?
-        && let Some(after) = text(&new, path, after.as_ref()).await?
+        && let Some(before) = text(top.before.as_ref()).await?
+        && let Some(after) = text(top.after.as_ref()).await?
     {
         if before == after && args.at.is_none() {
-            proto::errln!("kfs: that version has the same text; pass an id from `kfs versions` to --at");
+            kfs_base::errln!("kfs: that version has the same text; pass an id from `kfs versions` to --at");
         }
         let diff = similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&before, &after);
         let name = shown.trim_start_matches('/');
         return print_patch(&diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string());
     }
     let print = |path: &OsStr, change, attr: &Attr| print_change(path, change, attr, args.json);
-    compare::changes((&old, &new), Pair { path: path.to_owned(), before, after }, &Terminal::default(), print).await
+    compare::changes(top, &Terminal::default(), print).await
 }
 
 /// The content of a text file; empty for a missing file, `None` for anything else.
-async fn text(tree: &Tree, path: &OsStr, attr: Option<&Attr>) -> anyhow::Result<Option<String>> {
-    let Some(attr) = attr else { return Ok(Some(String::new())) };
+async fn text(entry: Option<&Entry>) -> anyhow::Result<Option<String>> {
+    let Some(Entry { tree, path, attr }) = entry else { return Ok(Some(String::new())) };
     if attr.kind != FileKind::File || attr.size > MAX_TEXT_BYTES || attr.allocated != attr.size {
         return Ok(None);
     }

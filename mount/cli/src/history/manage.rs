@@ -1,20 +1,20 @@
 //! `kfs snapshot`, and the scope that it shares with `kfs history`.
 
-use crate::cli::connection;
-use crate::cli::terminal::Terminal;
+use crate::connection;
 use crate::location::Location;
+use crate::terminal::Terminal;
 use anyhow::{Context, ensure};
 use indicatif::BinaryBytes;
+use kfs_base::consent::ADD_YES;
+use kfs_base::escape::{printable, shown};
+use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_engines::history::snapshots;
 use kfs_engines::history::when::{self, Moment, describe, local_time, version_id};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
 use kfs_engines::report::Reporter;
-use kfs_sys::text::{printable, shown};
-use proto::consent::ADD_YES;
 use proto::message::{FileKind, Op, Role, SessionOp, ShareInfo, Snapshot};
-use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 
@@ -44,7 +44,7 @@ impl Scope {
         let sync = location.folder_sync();
         let stopped = sync.stopped_folder().filter(|_| awaits_sync);
         if let Some(dir) = stopped.clone() {
-            crate::cli::sync::once(dir).context("no snapshot was created, because the folder could not be synced")?;
+            crate::sync::once(dir).context("no snapshot was created, because the folder could not be synced")?;
         }
         connection::read(if is_change { location.writable()? } else { location }, async |home, paths| {
             let tree = home.enter(&paths[0]).await?;
@@ -59,7 +59,7 @@ impl Scope {
                     !tree.root.namespace().is_share() || !home.session.shares().await?.iter().any(is_foreign),
                     "permission denied: only the owner of a share can manage its snapshots and history"
                 );
-                proto::errln!("kfs: this applies to {}", scope_name(&tree, &paths[0]).await?);
+                kfs_base::errln!("kfs: this applies to {}", scope_name(&tree, &paths[0]).await?);
             }
             if awaits_sync && stopped.is_none() {
                 sync.before_snapshot(&[tree.root_path(&paths[0])?], &Terminal::default()).await?;

@@ -1,21 +1,21 @@
 //! `kfs restore` and `kfs undelete`.
 
 use super::before_sharing;
-use crate::cli::connection;
-use crate::cli::terminal::Terminal;
+use crate::connection;
 use crate::location::Location;
+use crate::terminal::Terminal;
 use anyhow::{Context, Result};
+use kfs_base::consent::can_ask;
+use kfs_base::escape::shown;
+use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Step, Target};
+use kfs_engines::history::undelete;
 use kfs_engines::history::when::{self, Moment, version_id};
-use kfs_engines::history::{emptied_share, undelete};
 use kfs_engines::remote::Tree;
 use kfs_engines::report::{Failures, Reporter};
-use kfs_sys::text::shown;
-use proto::consent::can_ask;
 use proto::message::{FileKind, When};
-use proto::outln;
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};
 
 pub(super) const PUBLISHES: &str =
@@ -75,18 +75,18 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
 
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
     for_each_path(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, target, path, output| {
-        emptied_share::refuse_below_deleted_link(target.live, path).await?;
+        undelete::refuse_below_deleted_folder(target.live, path).await?;
         let source = match undelete::find_source(target.live, path, args.recursive, target.reporter).await {
             Err(error) => Some(before_sharing::find_source(home, target, path, error).await?),
             Ok(source) => source,
         };
-        let is_directory = source.as_ref().is_none_or(|source| source.attr.kind == FileKind::Dir);
+        let kind = source.as_ref().map_or(FileKind::Dir, |source| source.attr.kind);
         if let Some(source) = source {
             restore_path(target, path, source, Mode::Keep, output).await?;
         }
         // The path may have become the root of a share again.
-        let entered = if args.recursive && !is_directory { home.enter(path).await? } else { target.live.clone() };
-        let is_directory = is_directory || entered.root != target.live.root;
+        let entered = if kind == FileKind::Symlink { home.enter(path).await? } else { target.live.clone() };
+        let is_directory = kind == FileKind::Dir || entered.root != target.live.root;
         let target = Target { live: &entered, ..target };
         if is_directory && args.recursive {
             let count = undelete::refill(target, path).await?;
@@ -106,7 +106,7 @@ fn for_each_path(
     mode: Mode,
     work: impl AsyncFn(&Tree, Target<'_>, &OsStr, &Output) -> Result<()>,
 ) -> Result<()> {
-    let (leftovers, entered, terminal) = (Leftovers::default(), OnceCell::new(), Terminal::default());
+    let (leftovers, terminal) = (Leftovers::default(), Terminal::default());
     let (sync, output) = (location.folder_sync(), Output::default());
     let mut is_everywhere = !sync.is_in_folder();
     let work = async |home: &Tree, paths: &[OsString]| {
@@ -114,21 +114,17 @@ fn for_each_path(
             Mode::Keep => sync.before_reading(paths, &terminal).await?,
             Mode::Replace | Mode::Exact => sync.before_replacing(paths, &terminal).await?,
         }
-        let tree = home.enter_all(paths).await?;
-        let target = Target { live: entered.get_or_init(|| tree), leftovers: &leftovers, reporter: &terminal };
         let failures = Failures::new(&terminal);
         for path in paths {
-            failures.check(work(home, target, path, &output).await)?;
+            let Some(live) = &failures.check(home.enter(path).await)? else { continue };
+            failures
+                .check(work(home, Target { live, leftovers: &leftovers, reporter: &terminal }, path, &output).await)?;
         }
         failures.finish()?;
         is_everywhere = sync.after_restoring(paths, &terminal).await?;
         Ok(())
     };
-    let result = connection::change_with_cleanup(location, work, async || {
-        if let Some(tree) = entered.get() {
-            leftovers.remove(&tree.session, &terminal).await;
-        }
-    });
+    let result = connection::change_with_cleanup(location, work, async || leftovers.remove(&terminal).await);
     for line in output.take() {
         match line {
             Line::Restored(text) => outln!("restored {text}{}", if is_everywhere { "" } else { " on the server" })?,
@@ -141,11 +137,16 @@ fn for_each_path(
 /// Asks before restoring a directory from before sharing, which may hold files that were deleted to hide them from
 /// members.
 async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Moment) -> Result<()> {
-    if source.original.is_none() || source.attr.kind != FileKind::Dir {
+    // A script consents by naming the exact version. A snapshot counts only if the path shows that a share is meant.
+    let is_consent = match at.readings() {
+        [.., When::Time(_)] => false,
+        [When::Snapshot(_)] => source.is_before_sharing(),
+        _ => true,
+    };
+    if source.attr.kind != FileKind::Dir || !can_ask() && is_consent {
         return Ok(());
     }
-    // A script consents by naming the exact version.
-    if !can_ask() && !matches!(at.readings(), [.., When::Time(_)]) {
+    if !source.is_before_sharing() && !source.has_unshared_folder(live, path).await? {
         return Ok(());
     }
     list_published(live, path, source).await?;
@@ -156,7 +157,7 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
 /// Prints the paths that a restore from before sharing would reveal to members.
 pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -> Result<()> {
     restore::plan(live, path, source, Mode::Replace, &Terminal::default(), |step, path| {
-        proto::errln!("{:<8} {}", verb(step), shown(path));
+        kfs_base::errln!("{:<8} {}", verb(step), shown(path));
         Ok(())
     })
     .await
@@ -173,7 +174,7 @@ async fn restore_path(target: Target<'_>, path: &OsStr, source: Source, mode: Mo
 async fn print_plan(home: &Tree, path: &OsStr, at: &Moment, mode: Mode) -> Result<()> {
     let tree = home.enter(path).await?;
     let source = Source::find(home, &tree, path, at, &Terminal::default()).await?;
-    proto::errln!("kfs: dry run: restoring {} from version {}", shown(path), source.describe());
+    kfs_base::errln!("kfs: dry run: restoring {} from version {}", shown(path), source.describe());
     restore::plan(&tree, path, &source, mode, &Terminal::default(), |step, path| {
         Ok(outln!("{:<8} {}", verb(step), shown(path))?)
     })

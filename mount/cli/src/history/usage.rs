@@ -1,21 +1,21 @@
 //! `kfs history`: its size, its retention and purges.
 
 use super::manage::{Scope, change, confirm_erasure};
-use crate::cli::connection;
-use crate::cli::terminal::Terminal;
+use crate::connection;
 use crate::location::Location;
+use crate::terminal::Terminal;
 use anyhow::{Context, Result, ensure};
 use indicatif::BinaryBytes;
+use kfs_base::escape::{quoted, shown};
+use kfs_base::outln;
 use kfs_engines::history::editor_files::EditorFiles;
 use kfs_engines::history::purge::Purge;
 use kfs_engines::history::when::{Moment, describe, local_time};
 use kfs_engines::history::{duration_text, explain_refusal};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
-use kfs_engines::transfer::scrub::{copies_with_hidden_bytes, scrub};
-use kfs_sys::text::{quoted, shown};
+use kfs_engines::transfer::rechunk::{copies_with_hidden_bytes, rechunk};
 use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, Role, SessionOp};
-use proto::outln;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Bounds the wait for freed space, because under steady thinning the server never finishes. Purged history is
 /// unreadable at once anyway.
 const MAX_POLLS: usize = 2400;
-const NOT_SCRUBBED: &str = "the versions are purged, but stored chunks may still hold bytes that were edited out of \
+const NOT_RECHUNKED: &str = "the versions are purged, but stored chunks may still hold bytes that were edited out of \
                             current files (purge again when nothing writes; the rewritten chunks must fit in the \
                             history limit and on the server)";
 const KEPT_VERSIONS: &str = "the chunks of the remaining versions can hold bytes that were edited out earlier; to \
@@ -154,7 +154,7 @@ async fn purge(tree: &Tree, before: Option<Moment>, is_confirmed: bool) -> Resul
     let range = before.map(|mark| format!(" before version {}", describe(&mark))).unwrap_or_default();
     let is_share = tree.root.namespace().is_share();
     if !is_share && session.shares().await?.iter().any(|share| share.role == Some(Role::Owner)) {
-        proto::errln!("kfs: your shared folders keep their history; purge each of them with --share");
+        kfs_base::errln!("kfs: your shared folders keep their history; purge each of them with --share");
     }
     let files = if is_share { "this share" } else { "all your files" };
     let size = BinaryBytes(session.manage(HistoryRequest::Usage).await?.bytes);
@@ -164,11 +164,11 @@ async fn purge(tree: &Tree, before: Option<Moment>, is_confirmed: bool) -> Resul
     erase(session, HistoryRequest::Purge { before }).await.context("cannot purge")?;
     let usage = wait_until_freed(session).await?;
     if before.is_some() || !session.snapshots().await?.is_empty() {
-        proto::errln!("kfs: warning: {KEPT_VERSIONS}");
-    } else if scrub(tree, &Terminal::default()).await.context(NOT_SCRUBBED)? {
+        kfs_base::errln!("kfs: warning: {KEPT_VERSIONS}");
+    } else if rechunk(tree, &Terminal::default()).await.context(NOT_RECHUNKED)? {
         // A second purge would delete versions that are newer than the user's confirmation.
         let is_empty = wait_until_freed(session).await?.bytes == 0;
-        ensure!(is_empty, "{NOT_SCRUBBED}: files changed meanwhile, and their new versions keep those chunks");
+        ensure!(is_empty, "{NOT_RECHUNKED}: files changed meanwhile, and their new versions keep those chunks");
     }
     let freed = (start.bytes + start.pinned_bytes).saturating_sub(usage.bytes + usage.pinned_bytes);
     Ok(format!(
@@ -186,7 +186,7 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
     // List editors' copies even if the purge failed: a file that was never saved has only its swap file.
     let listed = editor_files.list().await;
     for copy in listed.iter().flatten() {
-        proto::errln!(
+        kfs_base::errln!(
             "kfs: warning: the editor's copy {} may have the same content; delete it if it exists, and run `kfs history purge {}`",
             shown(copy),
             quoted(copy)
@@ -225,7 +225,7 @@ async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) ->
         copies.is_empty(),
         "{name} is not fully purged: the chunks of {copies} hold parts that were edited out; {advice}"
     );
-    proto::errln!("kfs: synced folders may still have a copy in .kfs/trash, and so may backups");
+    kfs_base::errln!("kfs: synced folders may still have a copy in .kfs/trash, and so may backups");
     Ok(outln!("purged the history of {name}")?)
 }
 

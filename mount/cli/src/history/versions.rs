@@ -1,14 +1,14 @@
 //! `kfs versions` and `kfs ls --deleted`.
 
-use crate::cli::author;
-use crate::cli::list::{LsArgs, long_line, to_json};
+use crate::list::{LsArgs, long_line, to_json};
+use kfs_base::escape::printable;
+use kfs_base::outln;
+use kfs_engines::history::author;
 use kfs_engines::history::versions::{NamedVersion, not_in_history};
 use kfs_engines::history::when::{local_time, version_id};
 use kfs_engines::history::{before_sharing, original};
 use kfs_engines::remote::{Pattern, RemoteError, Tree};
-use kfs_sys::text::printable;
 use proto::message::{MarkId, Version, VersionAuthors};
-use proto::outln;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -61,12 +61,12 @@ pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> anyhow::
     };
     let is_before_sharing = |version: &Version| version.attr.ino.namespace() != tree.root.namespace();
     if !args.format.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {
-        proto::errln!("kfs: members cannot see the names deleted before sharing, which have an @home id with -l");
+        kfs_base::errln!("kfs: members cannot see the names deleted before sharing, which have an @home id with -l");
     }
     for (name, version) in &deleted {
         let id = original::qualify(version_id(&version.first), is_before_sharing(version));
         let deleted_by = version.authors.deleted_by.as_ref();
-        let by = if args.author { format!("{:<16} ", author::label(deleted_by)) } else { String::new() };
+        let by = if args.format.author { format!("{:<16} ", author::label(deleted_by)) } else { String::new() };
         if args.format.json {
             let mut object = version_json(name.as_bytes(), version, id);
             object["author"] = author::to_json(deleted_by);

@@ -2,10 +2,10 @@
 
 use super::{Origin, from_root};
 use anyhow::{Result, bail, ensure};
+use kfs_base::escape::shown;
 use kfs_engines::report::Reporter;
 use kfs_sync::status::commands;
 use kfs_sync::status::lag::Lag;
-use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -2,11 +2,12 @@
 
 use super::from_root;
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::shown;
+use kfs_engines::remote::place::{ALIAS, SHARED};
 use kfs_sync::status::SOCKET_FILE;
 use kfs_sync::{Pairing, STATE_DIR};
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
-use kfs_sys::text::shown;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -25,9 +26,13 @@ impl Origin {
         for skip in path.file_name().map(|_| 1).into_iter().chain([0]) {
             let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
             if let Some(real) = path.ancestors().skip(skip).find_map(resolve)
-                && let Some(found) = Origin::of_real_path(mounts, &real)?
+                && let Some((origin, remote)) = Origin::of_real_path(mounts, &real)?
             {
-                return Ok(Some(found));
+                // A mount's `Shared` is a symlink, which was resolved above.
+                let is_linked = || origin.dir().join(SHARED).read_link().is_ok_and(|target| target == Path::new(ALIAS));
+                let below = remote.strip_prefix(from_root(ALIAS)).ok().filter(|_| is_linked());
+                let remote = below.map(|below| from_root(Path::new(SHARED).join(below))).unwrap_or(remote);
+                return Ok(Some((origin, remote)));
             }
         }
         Ok(None)

@@ -2,10 +2,10 @@
 
 use super::{Origin, from_root};
 use anyhow::{Context, Result, ensure};
+use kfs_base::escape::{quoted, shown};
 use kfs_engines::remote::Tree;
 use kfs_sync::Counterpart;
 use kfs_sys::mountinfo;
-use kfs_sys::text::{quoted, shown};
 use proto::Ino;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -5,12 +5,12 @@
 
 use super::{Origin, from_root, renames};
 use anyhow::{Context, Result, bail, ensure};
+use kfs_base::escape::{quoted, shown};
 use kfs_engines::remote::{Advised, RemoteError, Tree};
 use kfs_engines::report::Reporter;
 use kfs_sys::control::{self, Connection};
 use kfs_sys::mountinfo;
 use kfs_sys::options::Source;
-use kfs_sys::text::{quoted, shown};
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};

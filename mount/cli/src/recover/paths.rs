@@ -1,8 +1,8 @@
 //! Asks the server for the paths that conflicts lack, such as those saved by a version-1 mount.
 
 use super::Change;
-use crate::locate::locate;
 use kfs_client::{CallError, Client};
+use kfs_daemon::locate::locate;
 use proto::message::{Op, Upload};
 use std::collections::btree_map::{BTreeMap, Entry};
 

@@ -90,7 +90,7 @@ impl Version<'_> {
         let (file, mut missing) = (OpenOptions::new().write(true).open(path)?, 0);
         let mut report_missing = |what: std::fmt::Arguments| {
             missing += 1;
-            proto::errln!("kfs: {} lacks {what}", path.display());
+            kfs_base::errln!("kfs: {} lacks {what}", path.display());
         };
         for change in &self.changes {
             match &change.op {

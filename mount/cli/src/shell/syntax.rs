@@ -1,9 +1,9 @@
 //! Parses a line of `kfs shell`. Command names ignore case.
 
-use crate::cli::read::WithAt;
-use crate::cli::{list, long_help_flag, transfer};
+use crate::read::WithAt;
+use crate::{list, long_help_flag, transfer};
 use clap::Parser;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
@@ -72,7 +72,7 @@ pub fn parse(line: &[u8]) -> Result<Line, String> {
     }
     let words =
         Vec::from_iter([OsString::from(name)].into_iter().chain(words(line, &['"', '\''])?.into_iter().skip(1)));
-    crate::cli::transfer_flags::check_clusters(&words)?;
+    crate::transfer_flags::check_clusters(&words)?;
     match Command::try_parse_from(words) {
         Ok(command) => Ok(Line::Command(Box::new(command))),
         Err(error) if error.use_stderr() => Err(error.to_string().trim_end().to_owned()),

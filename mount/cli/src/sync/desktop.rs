@@ -1,7 +1,7 @@
 //! Sends one desktop notification for each question of a running sync, and one when it runs out of space.
 
+use kfs_base::escape::{quoted, shown};
 use kfs_sync::status::{Monitor, Report};
-use kfs_sys::text::{quoted, shown};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};

@@ -4,8 +4,8 @@
 //! to start, and it finds every sync that has started.
 
 use anyhow::{Result, ensure};
+use kfs_base::escape::shown;
 use kfs_sync::STATE_DIR;
-use kfs_sys::text::shown;
 use std::fs::{File, TryLockError};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ impl Turn {
             let now = Instant::now();
             ensure!(deadline.is_none_or(|end| now < end), "timed out while another flush is running; raise --timeout");
             if notice_at.take_if(|at| now >= *at).is_some() {
-                proto::errln!("kfs: waiting for a `kfs flush` of {} to end", shown(dir));
+                kfs_base::errln!("kfs: waiting for a `kfs flush` of {} to end", shown(dir));
             }
             std::thread::sleep(POLL);
         }

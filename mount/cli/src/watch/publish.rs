@@ -3,19 +3,19 @@
 //! A cursor is saved only once Kafka has acknowledged all records before it, so a restart can only repeat records.
 
 use super::{WatchArgs, flatten, open, to_json};
-use crate::cli::connection::{check_paths, with_connection};
+use crate::connection::{check_paths, with_connection};
 use crate::location::spelling::{self, Intent};
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use kfs_base::escape::{printable, shown};
+use kfs_base::{errln, outln};
 use kfs_client::connect::{Login, load_config};
 use kfs_engines::remote::Remote;
 use kfs_engines::watch::{SavedCursor, Watch, WatchError};
-use kfs_sys::text::{printable, shown};
+use kfs_kafka::admin::publisher::Publisher;
 use proto::log::LogError;
-use proto::log::kafka::publisher::Publisher;
 use proto::message::{Change, ChangeKind, FeedCursor};
-use proto::{errln, outln};
 use std::convert::Infallible;
 use std::slice::from_ref;
 use std::sync::Arc;

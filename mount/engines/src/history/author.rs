@@ -1,6 +1,6 @@
 //! Formats the author of a change.
 
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::Author;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use super::deleted::{self, Directory, FormerNames};
 use super::restore::Source;
 use super::undelete::{JOURNAL_SUFFIXES, source_of};
 use super::{is_internal, original, versions};
-use crate::remote::{RemoteError, Tree, Visited, child, walk};
+use crate::remote::{RemoteError, Tree, Visited, child, gather};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use indicatif::ProgressBar;
@@ -55,10 +55,6 @@ impl<'a> OriginalFolder<'a> {
         }
         let Some(origin) = original::origin_of(home, share).await? else { return Ok(None) };
         let usage = share.session.manage(HistoryRequest::Usage).await?;
-        // Machine version 2 cannot list a deleted directory.
-        if usage.status.is_none() {
-            return Ok(None);
-        }
         let start = share.session.find_mark(When::Time(usage.oldest)).await?;
         Ok(Some(OriginalFolder { share, home: home.rooted_at(&share.root_path(path)?, origin)?, start }))
     }
@@ -76,13 +72,9 @@ impl<'a> OriginalFolder<'a> {
 
     /// The deleted entries of the current directories at and below `path`, except those that would damage current data.
     pub async fn deleted_below(&self, path: &OsStr, reporter: &dyn Reporter) -> Result<BTreeMap<OsString, Version>> {
-        let (top, mut found) = (self.directory(path, &self.share.names(path)?).await?, BTreeMap::new());
-        let add = |deleted| {
-            found.extend(deleted);
-            Ok(())
-        };
-        walk(vec![top], &reporter.progress(Work::Entries("searching")), |dir| self.visit(dir), add).await?;
-        Ok(found)
+        let top = self.directory(path, &self.share.names(path)?).await?;
+        let found = gather(vec![top], &reporter.progress(Work::Entries("searching")), |dir| self.visit(dir)).await?;
+        Ok(found.into_iter().flatten().collect())
     }
 
     pub async fn source(&self, path: &OsStr, version: Version) -> Result<Source> {

@@ -1,11 +1,12 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
-use crate::remote::place::{device_number, may_link_to_share, unfollowed_warning};
+use crate::remote::place::device_number;
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, Visited, child, walk};
+use crate::remote::{Child, Entry, RemoteError, Tree, Visited, child, walk};
 use crate::report::{Reporter, Work};
+use futures_util::future::try_join_all;
 use proto::Name;
-use proto::message::{Attr, FileKind};
+use proto::message::{Attr, FileKind, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
@@ -23,58 +24,72 @@ pub enum Change {
 /// One path in two states of the tree.
 pub struct Pair {
     pub path: OsString,
-    pub before: Option<Attr>,
-    pub after: Option<Attr>,
+    pub before: Option<Entry>,
+    pub after: Option<Entry>,
 }
 
 /// Reports the changes at and below `top` in name order, each with its newest attributes. Does not enter added or deleted
 /// directories.
 pub async fn changes(
-    (old, new): (&Tree, &Tree),
     top: Pair,
     reporter: &dyn Reporter,
     mut report: impl FnMut(&OsStr, Change, &Attr) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let visit = |pair: Pair| async move {
-        let (change, attr) = match (&pair.before, &pair.after) {
+        let (change, entry) = match (&pair.before, &pair.after) {
             (None, None) => return Ok(Visited::leaf(None)),
             (None, Some(after)) => (Some(Change::Added), after),
             (Some(before), None) => (Some(Change::Deleted), before),
-            (Some(before), Some(after)) => {
-                let is_same =
-                    same_access(before, after) && same_content(&pair.path, (old, before), (new, after)).await?;
-                ((!is_same).then_some(Change::Modified), after)
-            }
+            (Some(before), Some(after)) => ((!is_same(before, after).await?).then_some(Change::Modified), after),
         };
-        let tree = if pair.after.is_some() { new } else { old };
-        if may_link_to_share(attr)
-            && let Some(warning) = unfollowed_warning(&tree.readlink(attr.ino).await?)
-        {
-            reporter.notice(warning);
-        }
-        let is_dir = |attr: &Option<Attr>| attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir);
-        let children =
-            if is_dir(&pair.before) && is_dir(&pair.after) { pair.children(old, new).await? } else { Vec::new() };
-        anyhow::Ok(Visited { output: change.map(|change| (pair.path.clone(), change, attr.clone())), children })
+        let is_dir = |entry: &Option<Entry>| entry.as_ref().is_some_and(Entry::is_dir);
+        let children = if is_dir(&pair.before) && is_dir(&pair.after) { pair.children().await? } else { Vec::new() };
+        anyhow::Ok(Visited { output: change.map(|change| (pair.path.clone(), change, entry.attr.clone())), children })
     };
     let progress = reporter.progress(Work::Entries("comparing"));
     walk(vec![top], &progress, visit, |(path, change, attr)| progress.suspend(|| report(&path, change, &attr))).await
 }
 
 impl Pair {
+    pub async fn open(old: &Tree, new: &Tree, path: &OsStr) -> Result<Pair, RemoteError> {
+        let (before, after) = tokio::try_join!(find(old, path), find(new, path))?;
+        Ok(Pair { path: path.to_owned(), before, after })
+    }
+
     /// The entries of either side in name order, without internal names and untouched files.
-    pub async fn children(&self, old: &Tree, new: &Tree) -> Result<Vec<Pair>, RemoteError> {
-        let (mut before, mut after) =
-            tokio::try_join!(children(old, self.before.as_ref()), children(new, self.after.as_ref()))?;
+    pub async fn children(&self) -> anyhow::Result<Vec<Pair>> {
+        let (mut before, mut after) = tokio::try_join!(list(self.before.as_ref()), list(self.after.as_ref()))?;
         let is_untouched = |name: &Name| {
-            before.get(name).is_some_and(|attr| attr.kind == FileKind::File && after.get(name) == Some(attr))
+            let [old, new] = [&before, &after].map(|side| side.get(name).map(|child| &child.listed.attr));
+            old.is_some_and(|attr| attr.kind == FileKind::File) && old == new
         };
         let names = before.keys().chain(after.keys()).filter(|name| !super::is_internal(name) && !is_untouched(name));
         let names = BTreeSet::from_iter(names.cloned());
-        let pair =
-            |name| Pair { path: child(&self.path, &name), before: before.remove(&name), after: after.remove(&name) };
-        Ok(names.into_iter().map(pair).collect())
+        let pair = |name: Name| {
+            let path = child(&self.path, &name);
+            let [old, new] = [before.remove(&name), after.remove(&name)];
+            async move { Ok::<_, RemoteError>(Pair { path, before: open(old).await?, after: open(new).await? }) }
+        };
+        Ok(try_join_all(names.into_iter().map(pair)).await?)
     }
+}
+
+/// The entry at `path`, in whichever share holds it.
+pub async fn find(tree: &Tree, path: &OsStr) -> Result<Option<Entry>, RemoteError> {
+    match tree.open(path).await {
+        Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+async fn list(entry: Option<&Entry>) -> anyhow::Result<BTreeMap<Name, Child>> {
+    let Some(dir) = entry.filter(|entry| entry.is_dir()) else { return Ok(BTreeMap::new()) };
+    Ok(dir.children().await?.into_iter().collect())
+}
+
+async fn open(child: Option<Child>) -> Result<Option<Entry>, RemoteError> {
+    let Some(child) = child else { return Ok(None) };
+    child.open().await.map(Some)
 }
 
 /// The entries of a directory; none for anything else.
@@ -85,8 +100,11 @@ pub async fn children(tree: &Tree, attr: Option<&Attr>) -> Result<BTreeMap<Name,
     }
 }
 
-pub fn same_access(a: &Attr, b: &Attr) -> bool {
-    (a.mode, a.uid, a.gid, &a.rights) == (b.mode, b.uid, b.gid, &b.rights)
+/// Whether two entries have the same type, content, mode, owner and ACL.
+pub async fn is_same(old: &Entry, new: &Entry) -> Result<bool, RemoteError> {
+    let (a, b) = (&old.attr, &new.attr);
+    Ok((a.mode, a.uid, a.gid, &a.rights) == (b.mode, b.uid, b.gid, &b.rights)
+        && same_content(&new.path, (&old.tree, a), (&new.tree, b)).await?)
 }
 
 /// Whether two inodes have the same type and stored content. Equal bytes that were written twice count as different.

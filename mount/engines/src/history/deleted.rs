@@ -4,8 +4,9 @@
 
 use super::is_internal;
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, child, no_directory, wrong};
-use proto::message::{Attr, FileKind, FormerEntry, HistoryRequest, HistoryResponse, Refusal, Version};
+use crate::remote::{RemoteError, Tree, child, no_directory};
+use kfs_client::reply::HistoryPage;
+use proto::message::{Attr, FileKind, FormerEntry, HistoryRequest, Version};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -65,19 +66,12 @@ impl Directory {
     /// Lists the names that were deleted or renamed: all, or only `name`.
     pub async fn former_names(&self, tree: &Tree, name: Option<&Name>) -> Result<FormerNames, RemoteError> {
         let mut names = FormerNames::default();
-        match self.each_former(tree, name, |entry| names.add(entry)).await {
-            Err(RemoteError::Refused { refusal: Refusal::NotUnderstood, .. }) => {
-                if let Some(dir) = self.live.filter(|_| name.is_none()) {
-                    self.read_version_2(tree, dir, &mut names).await?;
-                }
-            }
-            listed => listed?,
-        }
+        self.each_former(tree, name, |entry| names.add(entry)).await?;
         names.note_renamed_and_saved(tree).await.map_err(RemoteError::call(&self.path))?;
         Ok(names)
     }
 
-    /// Visits the deleted and renamed entries of every directory that has had this path. Needs machine version 3.
+    /// Visits the deleted and renamed entries of every directory that has had this path.
     pub async fn each_former(
         &self,
         tree: &Tree,
@@ -86,20 +80,6 @@ impl Directory {
     ) -> Result<(), RemoteError> {
         for &dir in self.live.iter().chain(&self.predecessors) {
             each_former(tree, dir, name, &mut visit).await.map_err(RemoteError::call(&self.path))?;
-        }
-        Ok(())
-    }
-
-    /// Lists deleted names on machine version 2, which can do so only for a directory that still exists.
-    async fn read_version_2(&self, tree: &Tree, dir: Ino, names: &mut FormerNames) -> Result<(), RemoteError> {
-        let mut cursor = Some(None);
-        while let Some(after) = cursor {
-            let page = tree.session.history(HistoryRequest::Deleted { dir, after }).await;
-            let HistoryResponse::Deleted { entries, next } = page.map_err(RemoteError::call(&self.path))? else {
-                return Err(wrong(&self.path));
-            };
-            entries.into_iter().for_each(|(name, version)| names.add(FormerEntry::new(name, version, false)));
-            cursor = next.map(Some);
         }
         Ok(())
     }
@@ -156,8 +136,8 @@ pub async fn each_former(
 ) -> Result<(), SessionError> {
     let mut cursor = Some(None);
     while let Some(after) = cursor {
-        let page = tree.session.history(HistoryRequest::Former { dir, name: name.cloned(), after }).await?;
-        let HistoryResponse::Former { entries, next } = page else { return Err(SessionError::wrong_reply()) };
+        let request = HistoryRequest::Former { dir, name: name.cloned(), after };
+        let (entries, next): HistoryPage<FormerEntry, _> = tree.session.history(request).await?;
         entries.into_iter().for_each(&mut visit);
         cursor = next.map(Some);
     }

@@ -6,21 +6,43 @@
 //! later one does.
 
 use super::deleted::each_former;
-use super::is_internal;
 use super::renames::previous_mark;
-use crate::remote::session::SessionError;
+use super::{is_internal, versions};
 use crate::remote::{RemoteError, Tree, Visited, pipeline, walk};
 use anyhow::Result;
 use indicatif::ProgressBar;
-use proto::message::{Attr, FileKind, Mark, MarkId, Refusal};
+use proto::message::{Attr, FileKind, Listing, Mark, MarkId, Op, View};
 use proto::{Ino, Name, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 
 /// Removals at most this many seconds apart belong to one deletion.
 const MAX_GAP_SECS: i64 = 5;
-/// How far back a directory is compared on a server that cannot list its ended names.
-const MAX_COMPARED_MARKS: usize = 256;
+/// The longest time from emptying a share to removing its folder. An interrupted sync removes the folder late.
+const MAX_FOLDER_GAP_SECS: i64 = 3600;
+/// The most versions of a share's root to search. It may have had many since the deletion.
+const MAX_STATES: usize = 256;
+
+/// The share before the removals that last emptied it, if those belong to the removal of its folder after the home's
+/// mark `linked`. Otherwise the share as it is now.
+pub async fn mark_in_share(share: &Tree, path: &OsStr, linked: Mark) -> Result<Mark> {
+    let now = share.session.mark_now().await?;
+    let mut emptied = None;
+    for state in versions::of_path(share, path).await?.iter().rev().take(MAX_STATES) {
+        let first = View::Readdir { dir: share.root, after: None, limit: 1 };
+        if share.at(state.first).ask::<Listing>(path, Op::View(first)).await?.entries.is_empty() {
+            emptied = Some(state.first);
+        } else if emptied.is_some() || state.first.time < linked.time {
+            break;
+        }
+    }
+    let Some(emptied) = emptied.filter(|mark| linked.until.secs - mark.time.secs <= MAX_FOLDER_GAP_SECS) else {
+        return Ok(now);
+    };
+    let Some(last) = previous_mark(share, path, emptied).await? else { return Ok(now) };
+    let root = share.at(last).resolve(path).await?;
+    mark_before(share, path, root, last, &ProgressBar::hidden()).await
+}
 
 /// Finds the mark before the removals, going back from `last` for as long as the directory only lost entries. `top` is
 /// the directory as `last` shows it.
@@ -146,26 +168,8 @@ impl Search<'_> {
                 ended.push(Ended { name, mark, attr });
             }
         };
-        match each_former(self.tree, ino, None, |entry| add(entry.name, entry.version.last, entry.version.attr)).await {
-            Err(SessionError::Refused(Refusal::NotUnderstood)) => self.compare_marks(dir, add).await?,
-            listed => listed?,
-        }
+        each_former(self.tree, ino, None, |entry| add(entry.name, entry.version.last, entry.version.attr)).await?;
         Ok((ino, ended))
-    }
-
-    /// Finds the ended entries on machine version 2.
-    async fn compare_marks(&self, dir: &Directory, mut add: impl FnMut(Name, Mark, Attr)) -> Result<()> {
-        let (mut mark, mut later) = (dir.mark, self.tree.at(dir.mark).entries(dir.attr.ino).await?);
-        for _ in 0..MAX_COMPARED_MARKS {
-            let is_useful = |earlier: &Mark| self.written < earlier.at && is_within_gap(mark.time, mark);
-            let Some(earlier) = previous_mark(self.tree, self.path, mark).await?.filter(is_useful) else { break };
-            let Some(entries) = self.entries_at(earlier, dir.attr.ino).await? else { break };
-            for (name, attr) in entries.iter().filter(|(name, _)| !later.contains_key(*name)) {
-                add(name.clone(), earlier, attr.clone());
-            }
-            (mark, later) = (earlier, entries);
-        }
-        Ok(())
     }
 
     /// Takes the latest removals, if they belong to the deletion that is known to go back to `earliest`.

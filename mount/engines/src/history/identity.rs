@@ -1,12 +1,13 @@
 //! Asks the server which inodes are versions of one file.
 //!
-//! Nothing is known about history from before machine version 5, or through an older server or mount.
+//! Nothing is known about history from before machine version 5.
 
 use super::renames::path_of;
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, Tree};
 use futures_util::future::try_join_all;
-use proto::message::{FileIdentity, HistoryRequest, HistoryResponse, Refusal, Relative};
+use kfs_client::reply::HistoryPage;
+use proto::message::{FileIdentity, HistoryRequest, Relative};
 use proto::{Ino, Position};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,11 +88,8 @@ pub async fn last_path(live: &Tree, path: &OsStr, relative: &Relative) -> Result
 async fn relatives(session: &Session, inodes: Vec<Ino>) -> Result<Vec<Relative>, SessionError> {
     let (mut all, mut cursor) = (Vec::new(), Some(None));
     while let Some(after) = cursor {
-        let page = match session.history(HistoryRequest::Relatives { inodes: inodes.clone(), after }).await {
-            Err(SessionError::Refused(Refusal::NotUnderstood)) => break,
-            page => page?,
-        };
-        let HistoryResponse::Relatives { relatives, next } = page else { return Err(SessionError::wrong_reply()) };
+        let request = HistoryRequest::Relatives { inodes: inodes.clone(), after };
+        let (relatives, next): HistoryPage<Relative, _> = session.history(request).await?;
         all.extend(relatives);
         cursor = next.map(Some);
     }

@@ -8,7 +8,7 @@ use super::when::HOME_ID_PREFIX;
 use crate::remote::{Tree, child, moved_name};
 use crate::report::Reporter;
 use anyhow::Result;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{FileKind, HistoryRequest, Mark, MarkId, ShareInfo, When};
 use std::ffi::{OsStr, OsString};

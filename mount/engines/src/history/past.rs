@@ -2,12 +2,14 @@
 
 use super::compare::same_content;
 use super::versions::{NamedVersion, not_in_history};
-use super::when::{Moment, describe};
+use super::when::{Moment, describe, part_name};
 use super::{original, snapshots};
-use crate::remote::Tree;
+use crate::remote::place::Place;
+use crate::remote::{Tree, names};
 use crate::report::Reporter;
 use anyhow::{Result, bail, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use proto::Ino;
 use proto::message::{Attr, FileKind, Mark, When};
 use std::ffi::{OsStr, OsString};
 
@@ -28,8 +30,11 @@ pub async fn enter(home: &Tree, paths: &[OsString], at: &Moment, reporter: &dyn 
 
 /// [`select`] that reports the mark, because a time can round down.
 pub async fn open(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment, reporter: &dyn Reporter) -> Result<Tree> {
-    let (tree, mark) = select(home, live, paths, at, reporter).await?;
-    let is_before_sharing = tree.root.namespace() != live.root.namespace();
+    let (tree, mark) = match elsewhere(home, live, paths, at).await? {
+        Some(found) => found,
+        None => select(home, live, paths, at, reporter).await?,
+    };
+    let is_before_sharing = live.root.namespace().is_share() && !tree.root.namespace().is_share();
     reporter.notice(format!("using version {}", original::qualify(describe(&mark), is_before_sharing)));
     Ok(tree)
 }
@@ -74,45 +79,83 @@ pub async fn select(
     at: &Moment,
     reporter: &dyn Reporter,
 ) -> Result<(Tree, Mark)> {
-    let mut own = at.clone();
-    if live.root != home.root {
-        let is_name = matches!(at.readings(), [When::Snapshot(_), ..]);
-        if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace())
-        {
-            own = own.in_share_of(&home.session.user_key(None).await?.name);
+    let own = in_tree(home, live, at).await?;
+    if live.root != home.root
+        && let Some(earlier) = at.in_home()
+        && own.find(&live.session).await?.is_none()
+        && let Some(mark) = earlier.find(&home.session).await?
+    {
+        let is_id = matches!(earlier.readings(), [When::Mark(_) | When::Legacy(_)]);
+        if let Some(tree) = original::open(home, live, paths, mark, is_id, reporter).await? {
+            return Ok((tree, mark));
         }
-        if let Some(earlier) = at.in_home()
-            && own.find(&live.session).await?.is_none()
-            && let Some(mark) = earlier.find(&home.session).await?
-        {
-            let is_id = matches!(earlier.readings(), [When::Mark(_) | When::Legacy(_)]);
-            if let Some(tree) = original::open(home, live, paths, mark, is_id, reporter).await? {
-                return Ok((tree, mark));
-            }
-            ensure!(
-                !matches!(at.readings(), [When::Snapshot(_)]),
-                "your snapshot of that name does not contain {} as part of this shared folder; use an id from \
+        ensure!(
+            !matches!(at.readings(), [When::Snapshot(_)]),
+            "your snapshot of that name does not contain {} as part of this shared folder; use an id from \
                  `kfs versions`, or a name from `kfs snapshot list --share PATH`",
-                shown(&paths[0])
-            );
-        }
+            shown(&paths[0])
+        );
     }
     let mark = own.resolve(&live.session).await?;
+    let past = with_shares(live, mark, at).await?;
     match paths {
-        [path] => Ok((follow(live, path, mark, reporter).await?, mark)),
-        _ => Ok((live.at(mark), mark)),
+        [path] => Ok((follow(live, past, path, mark, reporter).await?, mark)),
+        _ => Ok((past, mark)),
     }
 }
 
-/// The tree at `mark`. If the file had another name then, the tree still resolves `path` to that file.
-async fn follow(tree: &Tree, path: &OsStr, mark: Mark, reporter: &dyn Reporter) -> Result<Tree> {
-    let past = tree.at(mark);
-    if past.find(path).await?.is_some() {
+/// The home at WHEN, if a single path that is in the share `live` now named something else then.
+pub async fn elsewhere(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment) -> Result<Option<(Tree, Mark)>> {
+    let is_id = !matches!(at.readings(), [When::Time(_) | When::Snapshot(_), ..]);
+    let ([path], false) = (paths, is_id || live.root == home.root) else { return Ok(None) };
+    let Some(mark) = at.find(&home.session).await? else { return Ok(None) };
+    let past = with_shares(home, mark, at).await?;
+    if let Place::Share { share, depth } = past.place(path, &names(path)?).await?
+        && (Ino::root(share.namespace), depth) == live.entrance()
+    {
+        return Ok(None);
+    }
+    // Before the share began, the path means its original folder.
+    let had_share = in_tree(home, live, at).await?.find(&live.session).await?.is_some();
+    Ok((had_share && past.kind_at(path).await?.is_some()).then_some((past, mark)))
+}
+
+/// What WHEN means in `live`. In a share of the user's, the name of a home's snapshot selects its part.
+async fn in_tree(home: &Tree, live: &Tree, at: &Moment) -> Result<Moment> {
+    let is_name = live.root != home.root && matches!(at.readings(), [When::Snapshot(_), ..]);
+    if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace()) {
+        return Ok(at.clone().in_share_of(&home.session.user_key(None).await?.name));
+    }
+    Ok(at.clone())
+}
+
+/// The tree at `mark`, which `at` has selected. Its folders show their shares at the same WHEN.
+async fn with_shares(tree: &Tree, mark: Mark, at: &Moment) -> Result<Tree> {
+    let session = &tree.session;
+    let in_shares = match at.readings() {
+        _ if tree.root.namespace().is_share() => None,
+        [snapshot @ When::Snapshot(name), others @ ..]
+            if others.is_empty() || session.find_mark(snapshot.clone()).await?.is_some() =>
+        {
+            Some(When::Snapshot(part_name(&session.user_key(None).await?.name, name)))
+        }
+        [.., time @ When::Time(_)] => Some(at.selector(time)),
+        _ => None,
+    };
+    Ok(tree.at_with_shares(mark, in_shares))
+}
+
+/// Returns `past`, the tree at `mark`. If the file had another name then, it still resolves `path` to that file.
+async fn follow(tree: &Tree, past: Tree, path: &OsStr, mark: Mark, reporter: &dyn Reporter) -> Result<Tree> {
+    if past.find(path).await?.is_some() || past.enter(path).await?.root != past.root {
         return Ok(past);
     }
     // Set a mark, because the path may have been renamed since the last one.
     tree.session.mark_now().await?;
     let Some(former) = super::versions::at_mark(tree, path, mark).await? else { return Ok(past) };
     reporter.notice(format!("{} was named {} in that version", shown(path), shown(former.path)));
-    Ok(past.rooted_at(path, former.version.attr.ino)?)
+    match past.folder_of(path, &former.version.attr).await? {
+        Some(share) => Ok(past.enter_share(path, share, names(path)?.len()).await?),
+        None => Ok(past.rooted_at(path, former.version.attr.ino)?),
+    }
 }

@@ -8,11 +8,11 @@ use super::identity::{Relatives, last_path};
 use super::versions::NamedVersion;
 use super::{guesses, is_internal, renames, versions};
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, Visited, child, pipeline, walk};
+use crate::remote::{Tree, Visited, child, gather, pipeline};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Relative, Role, ShareInfo, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,14 +130,12 @@ impl Purge {
         purge.add(path, &Vec::from_iter(tops.keys().copied())).await?;
         let dirs = Vec::from_iter(purge.inodes.iter().copied().filter(|ino| tops[ino] == FileKind::Dir));
         let (mut below, mut seen) = (Vec::new(), BTreeSet::from_iter(tops.into_keys()));
-        let add = |deleted: Vec<Version>| {
-            below.extend(deleted.iter().map(|version| version.attr.ino).filter(|ino| seen.insert(*ino)));
-            with_xattrs.extend(deleted.into_iter().filter(|version| version.attr.has_xattrs));
-            Ok(())
-        };
         let progress = reporter.progress(Work::Entries("listing"));
         progress.set_length(dirs.len() as u64);
-        walk(dirs, &progress, |dir| deleted_in(tree, dir), add).await?;
+        for deleted in gather(dirs, &progress, |dir| deleted_in(tree, dir)).await? {
+            below.extend(deleted.iter().map(|version| version.attr.ino).filter(|ino| seen.insert(*ino)));
+            with_xattrs.extend(deleted.into_iter().filter(|version| version.attr.has_xattrs));
+        }
         let mut relatives = Relatives::default();
         let load = async { anyhow::Ok(relatives.load(&tree.session, seen.iter().copied().collect()).await?) };
         tokio::try_join!(purge.add(path, &below), load)?;
@@ -257,11 +255,7 @@ impl Purge {
         let (deadline, mut verdicts) = (Instant::now() + RELEASE_TIMEOUT, Vec::new());
         for group in inodes.chunks(CHECKS_IN_FLIGHT * HistoryRequest::MAX_PURGED_INODES) {
             let batches = group.chunks(HistoryRequest::MAX_PURGED_INODES).collect();
-            let note = |verdict| {
-                verdicts.push(verdict);
-                Ok(())
-            };
-            walk(batches, &ProgressBar::hidden(), |batch| self.check(path, batch, deadline), note).await?;
+            verdicts.extend(gather(batches, &ProgressBar::hidden(), |batch| self.check(path, batch, deadline)).await?);
         }
         for verdict in verdicts {
             match verdict {
@@ -332,10 +326,7 @@ async fn former_entries(tree: &Tree, path: &OsStr) -> Result<Vec<FormerEntry>> {
     let (names, mut entries) = (tree.names(path)?, Vec::new());
     let (name, parents) = names.split_last().context("it is a root directory")?;
     let parent = Directory::open(tree, path, parents).await?;
-    match parent.each_former(tree, Some(name), |entry| entries.push(entry)).await {
-        Err(RemoteError::Refused { refusal: Refusal::NotUnderstood, .. }) => bail!(super::NEEDS_UPGRADE),
-        listed => listed?,
-    }
+    parent.each_former(tree, Some(name), |entry| entries.push(entry)).await?;
     entries.sort_by_key(|entry| entry.version.last.at);
     Ok(entries)
 }

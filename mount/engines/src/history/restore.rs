@@ -3,31 +3,33 @@
 //! A restore first holds its source and the current tree, and replaces or deletes only what the latter shows, so it can
 //! be undone. Running it again skips what is already restored.
 
+mod crossing;
 mod entry;
+pub mod folders;
 mod hold;
 mod leftovers;
-mod links;
 mod plan;
 mod progress;
 mod prune;
 mod schedule;
 
+pub use crossing::move_across;
 pub(super) use entry::Entry;
 pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};
 
 use super::deleted::Directory;
 use super::when::{Moment, describe, version_id};
-use super::{emptied_share, original, past};
-use crate::remote::place::lookup;
-use crate::remote::{RemoteError, Tree, child, no_directory};
-use crate::report::Reporter;
+use super::{original, past, renames};
+use crate::remote::place::{is_link_target, lookup, may_link_to_share};
+use crate::remote::{self, RemoteError, Tree, child, no_directory, pipeline};
+use crate::report::{Failures, Reporter};
 use anyhow::{Context, Result, ensure};
 use entry::Restorer;
-use kfs_sys::text::shown;
-use links::Links;
+use kfs_base::escape::shown;
 use progress::Progress;
-use proto::message::{Attr, FileKind, Mark, Op, SessionOp};
+use proto::message::{Attr, FileKind, Mark, Op, SessionOp, ShareInfo, When};
+use prune::Candidate;
 use std::ffi::OsStr;
 
 /// What a restore may do to existing names.
@@ -51,55 +53,104 @@ pub struct Target<'a> {
 pub struct Source {
     pub mark: Mark,
     pub attr: Attr,
-    /// The tree at `mark` in the user's home, if the source is from before its folder was shared.
+    /// The tree that has the source, if that is in another namespace, as before its folder was shared.
     pub original: Option<Tree>,
+    /// See [`Tree::at_with_shares`].
+    pub in_shares: Option<When>,
 }
 
 impl Source {
+    pub fn new(mark: Mark, attr: Attr) -> Source {
+        Source { mark, attr, original: None, in_shares: None }
+    }
+
     /// Finds the inode that had the path at WHEN, or got it later by a rename.
     pub async fn find(home: &Tree, live: &Tree, path: &OsStr, at: &Moment, reporter: &dyn Reporter) -> Result<Source> {
-        let (tree, mark) = past::select(home, live, &[path.to_owned()], at, reporter).await?;
+        let paths = &[path.to_owned()];
+        ensure!(past::elsewhere(home, live, paths, at).await?.is_none(), folders::was_elsewhere(path));
+        let (tree, mark) = past::select(home, live, paths, at, reporter).await?;
+        // A folder at the path itself stays a link here, so that it can return as the share's folder.
+        let tree = tree.enter_parent(path).await?;
         let missing = || format!("{} did not exist in version {}; see `kfs versions`", shown(path), describe(&mark));
         let attr = tree.find(path).await?.with_context(missing)?;
+        let (mark, in_shares) = (tree.mark().unwrap_or(mark), tree.in_shares());
         let original = (tree.root.namespace() != live.root.namespace()).then_some(tree);
-        if original.is_some() {
+        let source = Source { mark, attr, original, in_shares };
+        if source.is_before_sharing() {
             reporter.notice(
                 "this version is from before the folder was shared; members can read what you restore".to_owned(),
             );
         }
-        Ok(Source { mark, attr, original })
+        Ok(source)
+    }
+
+    pub fn is_before_sharing(&self) -> bool {
+        self.original.is_some() && !self.attr.ino.namespace().is_share()
+    }
+
+    /// Whether the restore of a private directory reaches a folder in it that was not shared yet in this version.
+    pub async fn has_unshared_folder(&self, live: &Tree, path: &OsStr) -> Result<bool> {
+        if self.attr.kind != FileKind::Dir || self.original.is_some() {
+            return Ok(false);
+        }
+        let find = async |share: ShareInfo| {
+            let past = live.at(self.mark).rooted_at(path, self.attr.ino)?;
+            let Some(origin) = past.linked_inode(path, share.origin).await? else { return Ok(false) };
+            let Some(old_path) = renames::path_of(&past, path, origin).await? else { return Ok(false) };
+            anyhow::Ok(live.enter(&old_path).await?.root.namespace() == share.namespace)
+        };
+        let created = live.own_shares().await?.into_iter().filter(|it| it.origin.namespace() == live.root.namespace());
+        Ok(pipeline(created.map(&find)).await?.contains(&true))
     }
 
     pub fn describe(&self) -> String {
-        original::qualify(describe(&self.mark), self.original.is_some())
+        original::qualify(describe(&self.mark), self.is_before_sharing())
+    }
+
+    /// The source under the name `path`, in a tree that enters its folders.
+    fn entry(&self, live: &Tree, path: &OsStr) -> Result<remote::Entry, RemoteError> {
+        let past = self.original.as_ref().unwrap_or(live).at_with_shares(self.mark, self.in_shares.clone());
+        Ok(remote::Entry { tree: past.rooted_at(path, self.attr.ino)?, path: path.to_owned(), attr: self.attr.clone() })
     }
 }
 
 /// Restores `path` from `source`. Returns the mark that undoes the restore, if the path existed.
 pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -> Result<Option<Mark>> {
     refuse_dead_link(target.live, path).await?;
-    let held = hold::take(target, &source, mode).await;
-    let undo = held.with_context(|| format!("cannot restore {}; nothing was changed", shown(path)))?;
-    let (mut batch, retry) =
-        (Batch::new(target, mode, undo), original::qualify(version_id(&source.mark), source.original.is_some()));
-    batch.restorer.original.clone_from(&source.original);
+    let unchanged = || format!("cannot restore {}; nothing was changed", shown(path));
+    let parts = Box::pin(folders::prepare(target, path, &source, mode)).await.with_context(unchanged)?;
+    let undo = hold::take(&target.live.session, Some(&source), mode).await.with_context(unchanged)?;
+    let retry = match parts.is_empty() && (source.original.is_none() || source.is_before_sharing()) {
+        true => format!("with --at {}", original::qualify(version_id(&source.mark), source.is_before_sharing())),
+        // No id selects the same state of the shares.
+        false => "again".to_owned(),
+    };
     let restored = async {
-        let mut top = top_entry(&batch.restorer, path, source).await?;
+        let mut batch = Batch::new(target, mode, undo);
+        batch.restorer.original.clone_from(&source.original);
+        let top = top_entry(&batch.restorer, path, source).await?;
         let existed = top.current.is_some();
         if top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
             // Print the undo id now, in case the restore is killed.
             target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
         }
-        batch.restorer.links.top = Some(top.path.clone());
-        let mut around_shares = Vec::new();
-        if mode == Mode::Exact {
-            around_shares = prune::run(&batch.restorer, &top, &batch.progress).await?;
-            top.current = target.live.find(path).await?;
+        let mut around_folders = batch.restore_tree(top).await?;
+        let failures = Failures::new(target.reporter);
+        failures.check(batch.finish(path).await)?;
+        let has_parts = !parts.is_empty();
+        for part in parts {
+            let folder = part.path.clone();
+            match failures.check(Box::pin(part.restore(target, mode)).await)? {
+                Some(kept) => around_folders.extend(kept),
+                None => around_folders.retain(|dir| !dir.contains(&folder)),
+            }
         }
-        batch.restore(vec![top]).await?;
-        prune::remove_directories(&batch.restorer, around_shares, &batch.progress).await?;
-        batch.finish(path).await?;
-        anyhow::Ok(existed.then_some(undo))
+        if has_parts {
+            let batch = Batch::new(target, mode, undo);
+            prune::remove_directories(&batch.restorer, around_folders, &batch.progress).await?;
+            failures.check(batch.finish(path).await)?;
+        }
+        failures.finish().map(|()| existed.then_some(undo))
     };
     restored.await.map_err(|error| {
         if mode == Mode::Keep {
@@ -107,7 +158,7 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         }
         let (path, undo) = (shown(path), version_id(&undo));
         error.context(format!(
-            "{path} is not fully restored (restore it with --at {retry} to finish, or with --at {undo} to go back)"
+            "{path} is not fully restored (restore it {retry} to finish, or with --at {undo} to go back)"
         ))
     })
 }
@@ -119,7 +170,7 @@ async fn refuse_dead_link(live: &Tree, path: &OsStr) -> Result<()> {
         let Some(attr) = lookup(&live.session, dir, &name).await? else { break };
         (reached, dir) = (child(&reached, &name), attr.ino);
         ensure!(
-            !live.is_share_link(&attr).await?,
+            !(may_link_to_share(&attr) && is_link_target(&live.readlink(attr.ino).await?)),
             "{} links to a share that you no longer have; remove the link with `kfs rm`, then try again",
             shown(&reached)
         );
@@ -134,42 +185,34 @@ async fn refuse_dead_link(live: &Tree, path: &OsStr) -> Result<()> {
 pub(super) struct Batch<'a> {
     restorer: Restorer<'a>,
     progress: Progress<'a>,
-    reporter: &'a dyn Reporter,
 }
 
 impl<'a> Batch<'a> {
     pub fn new(Target { live, leftovers, reporter }: Target<'a>, mode: Mode, undo: Mark) -> Batch<'a> {
-        let restorer = Restorer {
-            live,
-            leftovers,
-            links: Links::default(),
-            mode,
-            undo,
-            original: None,
-            has_old_server: Default::default(),
-        };
-        Batch { restorer, progress: Progress::new(reporter), reporter }
+        let restorer = Restorer { live, leftovers, mode, undo, original: None };
+        Batch { restorer, progress: Progress::new(reporter) }
     }
 
     pub async fn restore(&self, entries: Vec<Entry>) -> Result<()> {
         schedule::run(&self.restorer, entries, &self.progress).await
     }
 
-    /// Refills the shares whose links are back, and waits until the changes are durable. Fails if an entry was skipped.
-    pub async fn finish(self, path: &OsStr) -> Result<()> {
-        let Batch { restorer: Restorer { live, links, mode, .. }, progress, reporter } = self;
-        live.call(path, Op::Session(SessionOp::Sync)).await?;
-        let mut result = progress.finish().and(links.report(mode, reporter));
-        for link in links.take_recreated() {
-            result = result.and(Box::pin(emptied_share::refill(live, &link.path, link.mark, reporter)).await);
-            if mode != Mode::Keep {
-                let path = shown(&link.path);
-                reporter.notice(format!(
-                    "undeleted the share {path}; for earlier versions of its files, restore that path"
-                ));
-            }
+    /// Returns the directories that [`prune::run`] has kept.
+    async fn restore_tree(&self, mut top: Entry) -> Result<Vec<Candidate>> {
+        let mut kept = Vec::new();
+        if self.restorer.mode == Mode::Exact {
+            let old = Some((top.mark, top.old.clone()));
+            kept = prune::run(&self.restorer, &top.path, top.place.clone(), old, &self.progress).await?;
+            top.current = self.restorer.live.find(&top.path).await?;
         }
-        result
+        self.restore(vec![top]).await?;
+        Ok(kept)
+    }
+
+    /// Waits until the changes are durable. Fails if an entry was skipped.
+    pub async fn finish(self, path: &OsStr) -> Result<()> {
+        self.restorer.live.call(path, Op::Session(SessionOp::Sync)).await?;
+        self.progress.finish()
     }
 }
 

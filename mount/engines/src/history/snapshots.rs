@@ -25,12 +25,6 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
         Some(at) => at.resolve(session).await?,
         None => session.mark_now().await?,
     };
-    if !session.can_send(3)
-        && !tree.root.namespace().is_share()
-        && session.shares().await?.iter().any(|share| share.role == Some(Role::Writer))
-    {
-        reporter.notice("warning: this older mount omits shares that were transferred to you; mount again".to_owned());
-    }
     let create_part = async |share: &ShareInfo, session: &Session, part: &str| {
         ensure!(
             is_creator(tree, share) || !exists(session, part).await?,

@@ -1,18 +1,18 @@
 //! Chooses what `kfs undelete` brings back, and from which marks.
 
 use super::deleted::{self, Directory};
-use super::restore::{Batch, Entry, Mode, Source, Target};
+use super::restore::{Batch, Entry, Mode, Source, Target, folders};
 use super::{emptying, versions};
 use crate::remote::place::lookup;
-use crate::remote::{Advised, Tree, Visited, child, is_connection_failure, walk};
+use crate::remote::{Advised, Tree, Visited, child, is_connection_failure, names, walk};
 use crate::report::{Reporter, Work};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::{quoted, shown};
 use proto::message::{Attr, FileKind, Mark, Version};
-use proto::{Ino, Name};
+use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 /// The suffixes of SQLite's journals. SQLite would apply an undeleted old journal to the current database.
 pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
@@ -34,7 +34,32 @@ enum State {
 
 enum Finding {
     Missing(Box<Entry>, Candidate),
+    /// A current or deleted shared folder.
+    Folder(OsString, NamespaceId),
     Notice(String),
+}
+
+/// Fails if `path` is below a deleted shared folder. There the home's history has only the files from before sharing.
+pub async fn refuse_below_deleted_folder(tree: &Tree, path: &OsStr) -> Result<()> {
+    if tree.root.namespace().is_share() {
+        return Ok(());
+    }
+    let (mut above, mut names) = (tree.root_path(path)?, tree.names(path)?);
+    names.pop();
+    for name in names {
+        above = child(&above, &name);
+        if tree.find(&above).await?.is_none()
+            && let Some(last) = versions::of_path(tree, &above).await?.pop()
+        {
+            ensure!(
+                tree.at(last.last).folder_of(&above, &last.attr).await?.is_none(),
+                "{} was in a shared folder that is gone; run `kfs undelete {}` first",
+                shown(path),
+                quoted(&above)
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The last version of a deleted path. `None` for an existing directory that is to be refilled.
@@ -76,6 +101,7 @@ pub async fn report_remaining(Target { live, reporter, .. }: Target<'_>, path: &
 /// Brings back the deleted names in a directory and below it. Returns their number.
 pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
     let tree = target.live;
+    let mut shared = Vec::new();
     let refilled = async {
         let batch = Batch::new(target, Mode::Keep, tree.session.mark_now().await?);
         let top = Directory::open(tree, path, &tree.names(path)?).await?;
@@ -86,6 +112,7 @@ pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
             let note = |finding| {
                 match finding {
                     Finding::Notice(text) => target.reporter.notice(text),
+                    Finding::Folder(path, share) => shared.push((path, share)),
                     Finding::Missing(entry, candidate) => {
                         restored.extend((entry.old.kind != FileKind::File).then_some(candidate));
                         missing.push(*entry);
@@ -104,7 +131,19 @@ pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
         batch.finish(path).await?;
         anyhow::Ok(count)
     };
-    refilled.await.map_err(|error| unfinished(error, path))
+    let mut count = refilled.await.map_err(|error| unfinished(error, path))?;
+    for (path, id) in shared {
+        if tree.find(&path).await?.is_none() {
+            let shares = tree.own_shares().await?;
+            // A folder that is elsewhere now has only moved.
+            let Some(share) = shares.iter().find(|it| it.namespace == id && folders::is_vacant(it)) else { continue };
+            folders::create(tree, &path, share).await?;
+            count += 1;
+        }
+        let share = tree.enter_share(&path, id, names(&path)?.len()).await?;
+        count += Box::pin(refill(Target { live: &share, ..target }, &path)).await?;
+    }
+    Ok(count)
 }
 
 /// Puts the advice after the cause, because a retry fails again until the user has removed that.
@@ -124,14 +163,21 @@ async fn examine(
         State::Present(attr) => Some(*attr),
         State::Restored => lookup(&live.session, place.0, &place.1).await?,
         State::Deleted(version) => {
+            if let Some(share) = live.at(version.last).folder_of(&dir.path, &version.attr).await? {
+                return Ok(Visited::leaf(Some(Finding::Folder(dir.path, share))));
+            }
             let Source { mark, attr, .. } = source_of(live, &dir.path, *version, progress).await?;
             let entry = Entry { path: dir.path.clone(), place: Some(place.clone()), mark, old: attr, current: None };
             let restored = Candidate { place, dir, state: State::Restored };
             return Ok(Visited::leaf(Some(Finding::Missing(Box::new(entry), restored))));
         }
     };
+    if let Some(attr) = &current
+        && let Some(share) = live.folder_of(&dir.path, attr).await?
+    {
+        return Ok(Visited::leaf(Some(Finding::Folder(dir.path, share))));
+    }
     let reason = match current {
-        Some(attr) if live.is_share_link(&attr).await? => "it is a share; run `kfs undelete -r` on that path",
         Some(Attr { kind: FileKind::Dir, .. }) if place.1.as_bytes() == b".git" => {
             "old locks and refs would damage it; use `kfs restore --at WHEN`"
         }
@@ -190,9 +236,9 @@ async fn is_stale_journal(
 pub(super) async fn source_of(tree: &Tree, path: &OsStr, version: Version, progress: &ProgressBar) -> Result<Source> {
     let Version { last, attr, .. } = version;
     if attr.kind != FileKind::Dir {
-        return Ok(Source { mark: last, attr, original: None });
+        return Ok(Source::new(last, attr));
     }
     let directory = tree.rooted_at(path, attr.ino)?;
     let mark = Box::pin(emptying::mark_before(tree, path, attr, last, progress)).await?;
-    Ok(Source { mark, attr: directory.at(mark).resolve(path).await?, original: None })
+    Ok(Source::new(mark, directory.at(mark).resolve(path).await?))
 }

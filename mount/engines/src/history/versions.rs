@@ -5,7 +5,7 @@ use super::renames::{former_path, retain_related};
 use super::when::local_time;
 use crate::remote::{RemoteError, Tree};
 use futures_util::future::{join, try_join_all};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Position;
 use proto::message::{FileKind, HistoryRequest, Mark, Version};
 use std::collections::BTreeSet;

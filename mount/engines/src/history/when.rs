@@ -3,7 +3,9 @@
 mod phrase;
 
 use crate::remote::session::{Session, SessionError};
-use chrono::{DateTime, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
+use jiff::civil::{self, Date, DateTime};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use kfs_client::Client;
 use proto::message::{HistoryRequest, Mark, MarkId, Role, Snapshot, UserName, When};
 use proto::{Epoch, Position, Time};
@@ -44,15 +46,14 @@ enum Invalid {
 impl From<String> for Moment {
     /// Relative times are fixed here, so a mount that restarts shows the same tree.
     fn from(text: String) -> Moment {
-        Moment::parse(text, &Local::now(), jiff::ZonedDateTime::now)
+        Moment::parse(text, &ZonedDateTime::now())
     }
 }
 
 impl Moment {
     /// Parses `text` as if the time were `now`, so that every process selects the same mark for it.
     pub fn relative_to(text: String, now: std::time::SystemTime) -> Moment {
-        let zoned_now = || jiff::ZonedDateTime::try_from(now).unwrap_or_else(|_| jiff::ZonedDateTime::now());
-        Moment::parse(text, &DateTime::<Local>::from(now), zoned_now).fixed()
+        Moment::parse(text, &ZonedDateTime::try_from(now).unwrap_or_else(|_| ZonedDateTime::now())).fixed()
     }
 
     pub async fn find(&self, session: &Session) -> Result<Option<Mark>, SessionError> {
@@ -103,7 +104,7 @@ impl Moment {
     /// [`Moment::in_share_of`], if the client is in a share that its user owns.
     pub fn for_client(self, client: &Client) -> Moment {
         let is_owner = client.namespace().is_share() && client.role() == Role::Owner;
-        if is_owner { self.in_share_of(&client.home().own_key().name) } else { self }
+        if is_owner { self.in_share_of(&client.home().account().own_key().name) } else { self }
     }
 
     /// For a path in a share: what the text selects in the user's home. A plain id always belongs to the share.
@@ -131,12 +132,11 @@ impl Moment {
         Moment { is_now: false, ..self }
     }
 
-    /// `zoned_now` is `now` for the phrase parser, which alone needs the time zone database.
-    fn parse<Z: TimeZone>(text: String, now: &DateTime<Z>, zoned_now: impl FnOnce() -> jiff::ZonedDateTime) -> Moment {
+    fn parse(text: String, now: &ZonedDateTime) -> Moment {
         let as_phrase = || {
             let normal = phrase::normalize(&text);
             match parse(&normal, now) {
-                Ok(When::Snapshot(_)) | Err(Invalid::Syntax) => phrase::parse(&normal, &zoned_now()).map(When::Time),
+                Ok(When::Snapshot(_)) | Err(Invalid::Syntax) => phrase::parse(&normal, now).map(When::Time),
                 exact => exact,
             }
         };
@@ -151,12 +151,12 @@ impl Moment {
 
 /// Whether changes from before that time may still be on their way to the server.
 pub fn is_recent(when: &When) -> bool {
-    matches!(when, When::Time(time) if Local::now().timestamp() - time.secs < RECENT_SECS)
+    matches!(when, When::Time(time) if Timestamp::now().as_second() - time.secs < RECENT_SECS)
 }
 
 /// Accepts a name only if WHEN would select the snapshot with it.
 pub fn snapshot_name(name: &str) -> Result<String, String> {
-    match parse(name, &Local::now()) {
+    match parse(name, &ZonedDateTime::now()) {
         Ok(When::Snapshot(name)) if !name.contains(PART_SEPARATOR) => Ok(name),
         _ => Err(format!(
             "a snapshot name has up to {} bytes of letters, digits and . _ - : + and must not look like a time; \
@@ -191,23 +191,21 @@ pub fn describe(mark: &Mark) -> String {
 
 /// RFC 3339 in local time. It has milliseconds, so a mark's time selects that mark.
 pub fn local_time(time: Time) -> String {
-    match DateTime::from_timestamp(time.secs, time.nanos) {
-        Some(date) => date.with_timezone(&Local).to_rfc3339_opts(chrono::SecondsFormat::Millis, true),
-        None => format!("{} s after 1970", time.secs),
+    let Ok(at) = Timestamp::new(time.secs, time.nanos as i32) else { return format!("{} s after 1970", time.secs) };
+    match TimeZone::system().to_offset(at) {
+        offset if offset.seconds() == 0 => format!("{at:.3}"),
+        offset => format!("{:.3}", at.display_with_offset(offset)),
     }
 }
 
-fn parse<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<When, Invalid> {
+fn parse(text: &str, now: &ZonedDateTime) -> Result<When, Invalid> {
     if let Some(id) = text.strip_prefix('@') {
         return parse_id(id).ok_or(Invalid::Syntax);
     }
     let is_name_char = |c: char| c.is_alphanumeric() || "._-:+".contains(c) || c == PART_SEPARATOR;
     match parse_time(text, now) {
-        Some(MappedLocalTime::Single(date)) if date > *now => Err(Invalid::Future),
-        Some(MappedLocalTime::Single(date)) => {
-            Ok(When::Time(Time { secs: date.timestamp(), nanos: date.timestamp_subsec_nanos() }))
-        }
-        Some(_) => Err(Invalid::ClockChange),
+        Some(Ok(at)) if at > now.timestamp() => Err(Invalid::Future),
+        Some(at) => Ok(When::Time(Time::from_nanos(at?.as_nanosecond()))),
         None if (1..=Snapshot::MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_name_char) => {
             Ok(When::Snapshot(text.to_owned()))
         }
@@ -226,30 +224,43 @@ fn parse_id(id: &str) -> Option<When> {
     }
 }
 
-fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedLocalTime<DateTime<Z>>> {
-    let ago = |delta| now.clone().checked_sub_signed(delta).map(MappedLocalTime::Single);
-    // `date -Ins` writes a decimal comma.
-    if let Ok(date) = text.replace(',', ".").parse::<DateTime<chrono::FixedOffset>>() {
-        return Some(MappedLocalTime::Single(date.with_timezone(&now.timezone())));
+/// `None` unless the text has the form of a time. jiff's own parsers would also take names such as `20261201`.
+fn parse_time(text: &str, now: &ZonedDateTime) -> Option<Result<Timestamp, Invalid>> {
+    let ago = |span: SignedDuration| now.timestamp().checked_sub(span).ok().map(Ok);
+    if let Some(at) = parse_with_offset(text) {
+        return Some(Ok(at));
     }
     match (text, text.strip_suffix("ago")) {
-        ("now", _) => ago(TimeDelta::zero()),
-        ("yesterday", _) => ago(TimeDelta::days(1)),
-        (_, Some(span)) => ago(TimeDelta::from_std(humantime::parse_duration(span.trim()).ok()?).ok()?),
-        _ => Some(now.timezone().from_local_datetime(&parse_local(text, now.date_naive())?)),
+        ("now", _) => ago(SignedDuration::ZERO),
+        ("yesterday", _) => ago(SignedDuration::from_hours(24)),
+        (_, Some(span)) => ago(humantime::parse_duration(span.trim()).ok()?.try_into().ok()?),
+        _ => Some(match now.time_zone().to_ambiguous_timestamp(parse_local(text, now.date())?) {
+            at if at.is_ambiguous() => Err(Invalid::ClockChange),
+            // Only the end of the year 9999 is out of range.
+            at => at.unambiguous().map_err(|_| Invalid::Future),
+        }),
     }
 }
 
-fn parse_local(text: &str, today: NaiveDate) -> Option<NaiveDateTime> {
+fn parse_with_offset(text: &str) -> Option<Timestamp> {
+    // `date -Ins` writes a decimal comma.
+    let text = text.to_ascii_uppercase().replace(',', ".").replace("UTC", "Z").replace('Z', "+0000").replace('T', " ");
+    ["%Y-%m-%d %H:%M:%S%.f %z", "%Y-%m-%d %H:%M:%S%.f %:z"]
+        .iter()
+        .find_map(|form| Timestamp::strptime(form, &text).ok())
+}
+
+fn parse_local(text: &str, today: Date) -> Option<DateTime> {
     let day = |text: &str| match text {
         "today" => Some(today),
-        "yesterday" => today.pred_opt(),
+        "yesterday" => today.yesterday().ok(),
         // With a shorter year, the order of the fields would be a guess.
-        _ => text.parse().ok().filter(|_| text.find('-') == Some(4)),
+        _ => Date::strptime("%Y-%m-%d", text).ok().filter(|_| text.find('-') == Some(4)),
     };
+    let clock = |text: &str| ["%H:%M", "%H:%M:%S%.f"].iter().find_map(|form| civil::Time::strptime(form, text).ok());
     match text.split_once([' ', 'T']) {
-        Some((date, time)) => Some(day(date)?.and_time(time.parse().ok()?)),
-        None => day(text).map(|day| day.and_time(NaiveTime::MIN)).or_else(|| Some(today.and_time(text.parse().ok()?))),
+        Some((date, time)) => Some(day(date)?.to_datetime(clock(time)?)),
+        None => day(text).map(DateTime::from).or_else(|| Some(today.to_datetime(clock(text)?))),
     }
 }
 
@@ -258,7 +269,8 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Result<When, Invalid> {
-        parse(text, &DateTime::parse_from_rfc3339("2026-12-02T16:00:00+01:00").expect("valid"))
+        let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("valid");
+        parse(text, &"2026-12-02T16:00:00+01:00".parse::<Timestamp>().expect("valid").to_zoned_datetime(berlin))
     }
 
     #[test]
@@ -266,6 +278,11 @@ mod tests {
         for (text, utc) in [
             ("2026-12-01 14:30", "2026-12-01T13:30:00Z"),
             ("2026-12-01T14:30:05,000-02:00", "2026-12-01T16:30:05Z"),
+            ("2026-12-01t14:30:05z", "2026-12-01T14:30:05Z"),
+            ("2026-12-01 14:30:05 UTC", "2026-12-01T14:30:05Z"),
+            ("2026-12-01 14:30:05.000000000 +0530", "2026-12-01T09:00:05Z"),
+            ("2026-10-25T02:30:00+02:00", "2026-10-25T00:30:00Z"),
+            ("2026-7-1T4:30:05", "2026-07-01T02:30:05Z"),
             ("2026-12-01", "2026-11-30T23:00:00Z"),
             ("9:15", "2026-12-02T08:15:00Z"),
             ("2h ago", "2026-12-02T13:00:00Z"),
@@ -273,15 +290,21 @@ mod tests {
             ("yesterday", "2026-12-01T15:00:00Z"),
             ("yesterday 18:00", "2026-12-01T17:00:00Z"),
         ] {
-            let secs = DateTime::parse_from_rfc3339(utc).expect("valid").timestamp();
+            let secs = utc.parse::<Timestamp>().expect("valid").as_second();
             assert_eq!(parsed(text), Ok(When::Time(Time { secs, nanos: 0 })), "{text}");
         }
     }
 
     #[test]
+    fn a_printed_time_selects_its_millisecond() {
+        let printed = local_time(Time { secs: 1_780_000_000, nanos: 123_900_000 });
+        assert_eq!(parsed(&printed), Ok(When::Time(Time { secs: 1_780_000_000, nanos: 123_000_000 })), "{printed}");
+    }
+
+    #[test]
     fn only_a_fresh_now_selects_the_current_tree() {
         let moment = |text: &str, hours: i64| {
-            Moment::parse(text.into(), &(Local::now() + TimeDelta::hours(hours)), jiff::ZonedDateTime::now)
+            Moment::parse(text.into(), &ZonedDateTime::now().checked_add(SignedDuration::from_hours(hours)).unwrap())
         };
         let selectors = |moment: &Moment| Vec::from_iter(moment.readings().iter().map(|when| moment.selector(when)));
         assert_eq!(selectors(&moment("now", 1)), [When::Now]);
@@ -294,10 +317,13 @@ mod tests {
     #[test]
     fn ids_names_and_bad_input_are_distinct() {
         assert_eq!(parsed("@42"), Ok(When::Mark(MarkId(42))));
-        for name in ["v1", "chicago", "daily-2026-12-01"] {
+        for name in ["v1", "chicago", "daily-2026-12-01", "20261201", "20261201T143000Z", "2026-12-01T14", "12"] {
             assert_eq!(parsed(name), Ok(When::Snapshot(name.into())));
         }
-        assert_eq!(parsed("16:01"), Err(Invalid::Future));
+        assert_eq!(["16:01", "9999-12-31"].map(parsed), [Err(Invalid::Future), Err(Invalid::Future)]);
+        for skipped_or_repeated in ["2026-03-29 02:30", "2026-10-25 02:30"] {
+            assert_eq!(parsed(skipped_or_repeated), Err(Invalid::ClockChange));
+        }
         for bad in ["", "@x", "01/02/2026", "01-02-03 10:00", "99999999999 years ago"] {
             assert_eq!(parsed(bad), Err(Invalid::Syntax), "{bad}");
         }

@@ -1,9 +1,9 @@
 //! Creates and renames entries by path, in whichever share holds them.
 
-use super::place::SHARED;
+use super::place::{SHARED, lookup};
 use super::tree::Fetch;
-use super::{RemoteError, Tree, child, means_directory, names, no_directory};
-use kfs_sys::text::printable;
+use super::{Child, RemoteError, Tree, child, means_directory, names, no_directory};
+use kfs_base::escape::printable;
 use proto::message::{Attr, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
@@ -16,6 +16,13 @@ pub struct Destination {
     pub name: Name,
     /// The entry that has the name now.
     pub existing: Option<Attr>,
+}
+
+/// An entry, its directory and name, and the place that it is to get.
+pub struct Move {
+    pub source: Child,
+    pub from: (Ino, Name),
+    pub to: Destination,
 }
 
 /// The end of a path, which starts in the existing directory `parent`.
@@ -49,20 +56,8 @@ impl Tree {
     }
 
     /// Creates a directory that belongs to the namespace's owner.
-    pub async fn create_dir(&self, path: &OsStr, place: (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
-        self.create_empty(path, place, FileKind::Dir, mode).await
-    }
-
-    pub(crate) async fn create_empty(
-        &self,
-        path: &OsStr,
-        (dir, name): (Ino, Name),
-        kind: FileKind,
-        mode: u32,
-    ) -> Result<Attr, RemoteError> {
-        let (uid, gid) = (Owner::Namespace, Owner::Namespace);
-        let new = NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
-        self.entry(path, Op::Upload(Upload::Create { dir, name, new })).await
+    pub async fn create_dir(&self, path: &OsStr, (dir, name): (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
+        self.entry(path, Op::Upload(Upload::Create { dir, name, new: new_inode(FileKind::Dir, mode) })).await
     }
 
     /// Creates a directory with `mode`. With `parents`, also creates missing ancestors, with 0o777 minus the umask.
@@ -89,26 +84,47 @@ impl Tree {
         Ok(MissingDirs { parent: found.ino(tree.root), tree, names: names.split_off(names.len() - found.missing) })
     }
 
-    /// Renames like `mv`: if `to` is a directory, the entry moves into it. Returns the new path.
+    /// The path that `mv` gives the entry at `from`: if `to` is a directory, the entry moves into it.
+    pub async fn path_after_move(&self, from: &OsStr, to: &OsStr) -> Result<OsString, RemoteError> {
+        let is_into = self.kind_at(to).await? == Some(FileKind::Dir);
+        Ok(names(from)?.pop().filter(|_| is_into).map_or(to.to_owned(), |name| child(to, &name)))
+    }
+
+    /// Finds both ends of a rename to exactly `to`. The server would treat a folder at either end as a file.
+    pub async fn plan_move(&self, from: &OsStr, to: &OsStr) -> Result<Move, RemoteError> {
+        let find_place = async {
+            let tree = self.enter_parent(to).await?;
+            let (dir, name) = tree.parent(to).await?;
+            let existing = lookup(&tree.session, dir, &name).await.map_err(RemoteError::call(to))?;
+            Ok::<_, RemoteError>(Destination { tree, dir, name, existing })
+        };
+        let (source, place) = tokio::join!(self.child_at(from), find_place);
+        let ((source, from), place) = (source?, place?);
+        if let Some(old) = place.existing.as_ref().filter(|old| old.ino != source.listed.attr.ino) {
+            if place.tree.folder_of(to, old).await?.is_some() {
+                let refusal = if source.is_dir() { Refusal::Exists } else { Refusal::IsDirectory };
+                return Err(RemoteError::Refused { path: printable(to.as_bytes()), refusal });
+            }
+            if source.is_dir() && old.kind != FileKind::Dir {
+                return Err(not_a_directory(to));
+            }
+        }
+        Ok(Move { source, from, to: place })
+    }
+
+    /// Renames like `mv`, within one namespace. Returns the new path.
     pub async fn rename(&self, from: &OsStr, to: &OsStr) -> Result<OsString, RemoteError> {
-        let (source, target) = tokio::try_join!(self.enter_parent(from), self.enter(to))?;
-        if source.root != target.root {
+        let new_path = self.path_after_move(from, to).await?;
+        let Move { source, from: (from_dir, from_name), to: place } = Box::pin(self.plan_move(from, &new_path)).await?;
+        if means_directory(&new_path) && !source.is_dir() {
+            return Err(no_directory(to));
+        }
+        if from_dir.namespace() != place.dir.namespace() {
             return Err(RemoteError::CrossShare { path: printable(from.as_bytes()) });
         }
-        let (from_dir, from_name) = source.parent(from).await?;
-        let ((to_dir, to_name), new_path) = match target.resolve(to).await {
-            Ok(attr) if attr.kind == FileKind::Dir => ((attr.ino, from_name.clone()), child(to, &from_name)),
-            Ok(_) | Err(RemoteError::NotFound { .. })
-                if means_directory(to) && source.resolve(from).await?.kind != FileKind::Dir =>
-            {
-                return Err(no_directory(to));
-            }
-            Ok(_) | Err(RemoteError::NotFound { .. }) => (target.parent(to).await?, to.to_owned()),
-            Err(error) => return Err(error),
-        };
         let how = RenameHow::Replace;
-        let rename = Upload::Rename { from_dir, from: from_name, to_dir, to: to_name, how };
-        match source.call(from, Op::Upload(rename)).await {
+        let rename = Upload::Rename { from_dir, from: from_name, to_dir: place.dir, to: place.name, how };
+        match place.tree.call(from, Op::Upload(rename)).await {
             Err(RemoteError::Refused { path, refusal: Refusal::Invalid }) => Err(RemoteError::IntoItself { path }),
             // These errors concern the destination.
             Err(RemoteError::Refused { refusal: refusal @ (Refusal::NotDirectory | Refusal::NotEmpty), .. }) => {
@@ -120,6 +136,10 @@ impl Tree {
 }
 
 impl MissingDirs {
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
     /// The last directory gets `mode`. Another client may create them at the same time.
     pub async fn create(&self, path: &OsStr, mode: u32) -> Result<(), RemoteError> {
         let mut dir = self.parent;
@@ -140,6 +160,12 @@ impl MissingDirs {
     }
 }
 
+/// Describes a new inode that belongs to the namespace's owner.
+pub fn new_inode(kind: FileKind, mode: u32) -> NewInode {
+    let (uid, gid) = (Owner::Namespace, Owner::Namespace);
+    NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false }
+}
+
 fn is_root(path: &OsStr) -> RemoteError {
     RemoteError::BadName { path: printable(path.as_bytes()), reason: "it is the root" }
 }
@@ -151,9 +177,7 @@ fn not_a_directory(path: &OsStr) -> RemoteError {
 /// The process's file mode creation mask.
 pub fn umask() -> u32 {
     // Prefer /proc: umask(2) clears the mask for a moment, also for the files that other threads create.
-    let status = std::fs::read("/proc/thread-self/status").unwrap_or_default();
-    let parse = |line: &str| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok();
-    if let Some(umask) = String::from_utf8_lossy(&status).lines().find_map(parse) {
+    if let Some(umask) = kfs_sys::process::own_status().ok().and_then(|status| status.umask) {
         return umask;
     }
     let umask = rustix::process::umask(rustix::fs::Mode::empty());

@@ -1,17 +1,21 @@
-//! Walks the tree across shares: a link to a share stands for that share's root.
+//! Walks the tree across shares. A share's folder is a directory, and every other link to a share is a symlink.
 
 use super::tree::Fetch;
-use super::{RemoteError, Tree, child, is_connection_failure, is_moved, names, path_of, pipeline};
+use super::{RemoteError, Tree, Visited, child, gather, is_moved, names, path_of};
 use anyhow::ensure;
-use futures_util::{Stream, StreamExt, stream};
-use proto::Name;
-use proto::message::{Attr, FileKind};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use indicatif::ProgressBar;
+use proto::message::{Attr, FileKind, Listed, Op, View};
+use proto::{Ino, Name, NamespaceId};
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 
 pub(super) const OPENS_IN_FLIGHT: usize = 64;
 /// The most symlinks in one path, as in Linux.
 pub const MAX_LINKS: usize = 40;
 
+#[derive(Clone)]
 pub struct Entry {
     /// The namespace that holds the inode.
     pub tree: Tree,
@@ -20,10 +24,12 @@ pub struct Entry {
 }
 
 /// An entry of a listing.
+#[derive(Clone)]
 pub struct Child {
-    /// For a share, this is the link.
+    /// For a folder, this is the link.
     pub listed: Entry,
-    pub is_share_link: bool,
+    /// The share whose folder this is.
+    pub folder: Option<NamespaceId>,
 }
 
 impl Tree {
@@ -45,34 +51,97 @@ impl Tree {
     pub fn open_all(&self, paths: &[OsString]) -> impl Stream<Item = Result<Entry, RemoteError>> {
         stream::iter(0..paths.len()).map(|index| self.open(&paths[index])).buffered(OPENS_IN_FLIGHT)
     }
+
+    /// The entry that the last name of `path` has in its directory, and that directory and name.
+    pub async fn child_at(&self, path: &OsStr) -> Result<(Child, (Ino, Name)), RemoteError> {
+        let tree = self.enter_parent(path).await?;
+        let (dir, name) = tree.parent(path).await?;
+        let attr = tree.entry(path, Op::View(View::Lookup { dir, name: name.clone() })).await?;
+        let folder = tree.folder_of(path, &attr).await?;
+        Ok((Child { listed: Entry { tree, path: path.to_owned(), attr }, folder }, (dir, name)))
+    }
+
+    /// Tells the folders among the entries of `dir`. This opens no share, so one that is locked fails no other.
+    pub async fn classify(&self, dir: &OsStr, entries: Vec<Listed>) -> Result<Vec<(Name, Child)>, RemoteError> {
+        let classify = |Listed { name, attr, target }: Listed| async move {
+            let path = child(dir, &name);
+            let folder = self.identify(&path, &attr, target).await?;
+            Ok::<_, RemoteError>((name, Child { listed: Entry { tree: self.clone(), path, attr }, folder }))
+        };
+        stream::iter(entries).map(classify).buffered(OPENS_IN_FLIGHT).try_collect().await
+    }
+
+    /// The attributes of listed entries. One request describes most folders, and only the others are opened.
+    pub async fn describe(&self, children: Vec<(Name, Child)>) -> Result<Vec<(Name, Attr)>, RemoteError> {
+        let has_folders = !self.is_past() && children.iter().any(|(_, child)| child.folder.is_some());
+        let roots = &match self.session.client().filter(|_| has_folders) {
+            Some(client) => client.account().share_roots().await.unwrap_or_default(),
+            None => Vec::new(),
+        };
+        let describe = |(name, child): (Name, Child)| async move {
+            if let Some(root) = roots.iter().find(|root| Some(root.ino.namespace()) == child.folder) {
+                return Ok((name, root.clone()));
+            }
+            let closed = child.closed_attr();
+            match child.open().await {
+                Err(error @ RemoteError::Failed { .. }) => Err(error),
+                // Whoever enters this share gets the error.
+                opened => Ok((name, opened.map_or(closed, |entry| entry.attr))),
+            }
+        };
+        stream::iter(children).map(describe).buffered(OPENS_IN_FLIGHT).try_collect().await
+    }
 }
 
 impl Child {
     pub fn is_dir(&self) -> bool {
-        self.is_share_link || self.listed.is_dir()
+        self.folder.is_some() || self.listed.is_dir()
+    }
+
+    /// The attributes that are known without opening a share.
+    pub fn closed_attr(&self) -> Attr {
+        let attr = self.listed.attr.clone();
+        match self.folder {
+            Some(share) => {
+                Attr { ino: Ino::root(share), kind: FileKind::Dir, mode: 0o700, size: Attr::DIR_BYTES, ..attr }
+            }
+            None => attr,
+        }
     }
 
     /// Fails for a share that this user cannot open.
     pub async fn open(self) -> Result<Entry, RemoteError> {
-        if self.is_share_link { self.listed.tree.open(&self.listed.path).await } else { Ok(self.listed) }
+        let Some(share) = self.folder else { return Ok(self.listed) };
+        let Entry { tree, path, .. } = self.listed;
+        Box::pin(async move { tree.enter_share(&path, share, names(&path)?.len()).await?.open(&path).await }).await
+    }
+}
+
+impl From<Entry> for Child {
+    fn from(listed: Entry) -> Child {
+        Child { listed, folder: None }
     }
 }
 
 impl Entry {
-    /// A directory's entries, in no order. This opens no share, so one that is locked does not fail the others.
+    /// A directory's entries, in no order.
     pub async fn children(&self) -> anyhow::Result<Vec<(Name, Child)>> {
-        let open = async |(name, attr): (Name, Attr)| {
-            let is_share_link = match self.tree.is_share_link(&attr).await.map_err(anyhow::Error::from) {
-                Err(error) if is_connection_failure(&error) => return Err(error),
-                // Whoever reads this link gets the error again.
-                checked => checked.unwrap_or(false),
-            };
-            let listed = Entry { tree: self.tree.clone(), path: child(&self.path, &name), attr };
-            Ok((name, Child { listed, is_share_link }))
+        let mut entries = Vec::new();
+        let add = |entry: Listed| entries.extend((!is_moved(entry.name.as_bytes())).then_some(entry));
+        self.tree.scan(self.attr.ino, add).await?;
+        Ok(self.tree.classify(&self.path, entries).await?)
+    }
+
+    /// The folders at and below this entry, with their shares. This lists all its directories.
+    pub async fn folders(self) -> anyhow::Result<BTreeMap<PathBuf, NamespaceId>> {
+        let visit = |Child { listed, folder }: Child| async move {
+            let may_hold_folders = listed.is_dir() && !listed.attr.ino.namespace().is_share();
+            let children = if may_hold_folders { listed.children().await? } else { Vec::new() };
+            let children = children.into_iter().map(|(_, child)| child).filter(Child::is_dir).collect();
+            anyhow::Ok(Visited { output: folder.map(|share| (PathBuf::from(listed.path), share)), children })
         };
-        let mut entries = self.tree.entries(self.attr.ino).await?;
-        entries.retain(|name, _| !is_moved(name.as_bytes()));
-        pipeline(entries.into_iter().map(open)).await
+        let folder = self.tree.folder_of(&self.path, &self.attr).await?;
+        Ok(gather(vec![Child { listed: self, folder }], &ProgressBar::hidden(), visit).await?.into_iter().collect())
     }
 
     /// [`Tree::open_file`] for this directory's entry. A link to a share is not followed.

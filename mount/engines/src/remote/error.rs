@@ -1,8 +1,8 @@
 //! Errors that name a remote path.
 
 use super::session::SessionError;
+use kfs_base::escape::printable;
 use kfs_client::ConnectError;
-use kfs_sys::text::printable;
 use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -33,8 +33,10 @@ pub enum RemoteError {
     Expired { path: String },
     #[error("{path}: not inside a share; `kfs shares` lists them")]
     OutsideShares { path: String },
-    #[error("{path}: cannot be moved into or out of a share; use `kfs get` and `kfs put`, or mv in a mount")]
+    #[error("{path}: a shared folder cannot be moved into another share; use `kfs cp -r`")]
     CrossShare { path: String },
+    #[error("{path}: a shared folder with members is emptied, but never removed or replaced; run `kfs unshare` first")]
+    HasMembers { path: String },
     #[error(transparent)]
     Connect(#[from] ConnectError),
 }

@@ -3,9 +3,8 @@
 use super::place::{ALIAS, SHARED};
 use super::{RemoteError, Tree, join, names, path_of};
 use futures_util::future::try_join_all;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::NamespaceId;
-use proto::message::FileKind;
 use std::ffi::OsStr;
 
 /// Makes sync obey git's ignore rules in and below its directory. It is synced, so every machine follows.
@@ -45,7 +44,7 @@ pub(crate) async fn carry(home: &Tree, from: &OsStr, to: &OsStr) -> Result<bool,
     if find_above(home, &tree, &marker).await? == Some(tree.root.namespace()) {
         return Ok(false);
     }
-    tree.create_empty(&marker, tree.parent(&marker).await?, FileKind::Dir, 0o755).await?;
+    tree.create_dir(&marker, tree.parent(&marker).await?, 0o755).await?;
     Ok(true)
 }
 

@@ -1,7 +1,7 @@
 //! Expands shell patterns in remote paths. A name that exists is never a pattern.
 
 use super::place::Place;
-use super::{RemoteError, Tree, Visited, child, is_generated, is_moved, join, means_directory, names, path_of, walk};
+use super::{RemoteError, Tree, Visited, child, gather, is_generated, is_moved, join, means_directory, names, path_of};
 use globset::{Glob, GlobMatcher};
 use indicatif::ProgressBar;
 use proto::Name;
@@ -68,13 +68,7 @@ impl Tree {
             }
             Ok(Visited { output: None, children: found.into_iter().map(|path| (path, depth + 1)).collect() })
         };
-        let mut matches = Vec::new();
-        let add = |path: OsString| {
-            matches.push(path);
-            Ok(())
-        };
-        walk(vec![(self.root_path(pattern)?, 0)], &ProgressBar::hidden(), visit, add).await?;
-        Ok(matches)
+        gather(vec![(self.root_path(pattern)?, 0)], &ProgressBar::hidden(), visit).await
     }
 
     /// The type of the entry at `path`, in whichever share holds it. `None` if there is none.

@@ -1,7 +1,7 @@
 //! Splits and joins remote paths.
 
 use super::RemoteError;
-use kfs_sys::text::printable;
+use kfs_base::escape::printable;
 use proto::{Name, NamespaceId};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -3,8 +3,8 @@
 use crate::remote::session::{Session, SessionError};
 use crate::remote::tree::{Descent, Fetch, Tree};
 use bytes::Bytes;
-use kfs_sys::text::printable;
-use proto::message::{Attr, FileKind, Op, Outcome, Refusal, ShareInfo, View};
+use kfs_base::escape::printable;
+use proto::message::{Attr, FileKind, Folder, Op, Refusal, Role, ShareInfo, View};
 use proto::{Ino, Name};
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStringExt;
@@ -41,26 +41,28 @@ pub fn is_link_target(target: &[u8]) -> bool {
     target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// The path of the share that a symlink with this target leads to, escaped for messages.
-pub fn linked_path(target: &[u8]) -> Option<String> {
-    is_link_target(target).then(|| format!("/{SHARED}{}", printable(&target[ALIAS.len()..])))
-}
-
 /// Whether the inode may be a link to a share, judging without its target. Shares do not nest, so only a home has any.
 pub fn may_link_to_share(attr: &Attr) -> bool {
-    attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64 && !attr.ino.namespace().is_share()
+    attr.kind == FileKind::Symlink && attr.size >= ALIAS.len() as u64 && !attr.ino.namespace().is_share()
 }
 
-/// The warning for a symlink in a past tree, if it leads to a share.
-pub fn unfollowed_warning(target: &[u8]) -> Option<String> {
-    let share = linked_path(target)?;
-    Some(format!("warning: --at does not follow links into shares; run the command for {share} if you need it"))
+/// Whether the user owns or created the share. The folder thus stays a directory for its creator after a transfer.
+pub fn is_own(share: &ShareInfo, home: Ino) -> bool {
+    is_visible(share) && (share.origin.namespace() == home.namespace() || share.role == Some(Role::Owner))
 }
 
-/// The mode that tags a share's primary link. A restore keeps it, but no system call can give it to a copy of the link.
-pub const PRIMARY_LINK_MODE: u32 = 0o1777;
+/// Whether a symlink with this target is the share's folder, and so appears as its root directory.
+///
+/// The target is checked too, because it is encrypted: a server cannot point a folder at another share.
+pub fn is_folder(link: &Attr, target: &[u8], share: &ShareInfo, is_past: bool) -> bool {
+    // The attributes may be from before the registration.
+    let is_registered = link.folder_of() == Some(share.namespace) || share.folder == Folder::At(link.ino);
+    (is_registered || is_past && link.mode == Folder::LINK_MODE)
+        && is_own(share, link.ino)
+        && link_target(share) == target
+}
 
-/// The permission bits, without the tag of [`PRIMARY_LINK_MODE`].
+/// The permission bits, without the tag of [`Folder::LINK_MODE`].
 pub fn shown_mode(kind: FileKind, mode: u32) -> u32 {
     if kind == FileKind::Symlink { mode & 0o777 } else { mode }
 }
@@ -71,9 +73,9 @@ pub fn source_tag(dir: Ino) -> u32 {
     u32::from_le_bytes([a, b, c, d]).max(1)
 }
 
-/// `rdev` without a [`source_tag`].
+/// `rdev` without a [`source_tag`] or a folder's share.
 pub fn device_number(attr: &Attr) -> u32 {
-    if attr.kind == FileKind::Dir { 0 } else { attr.rdev }
+    if matches!(attr.kind, FileKind::Dir | FileKind::Symlink) { 0 } else { attr.rdev }
 }
 
 /// Whether `copy` is the directory that replaced `source` when `share` was made.
@@ -95,7 +97,7 @@ pub fn path_of(share: &ShareInfo) -> String {
 /// Where a path from the root of `home` leads, if the user has these shares.
 pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
     let tree = Tree::live(home.clone(), home.root().await?);
-    let exit = Exit::of(home, names, &tree.descend(tree.root, names, Fetch::Attributes).await?).await?;
+    let exit = Exit::of(&tree, names, &tree.descend(tree.root, names, Fetch::Attributes).await?).await?;
     exit.map_or(Ok(Place::Home), |exit| exit.place(names, shares))
 }
 
@@ -108,7 +110,7 @@ pub(super) struct Exit {
 }
 
 impl Exit {
-    pub async fn of(home: &Session, names: &[Name], found: &Descent) -> Result<Option<Exit>, SessionError> {
+    pub async fn of(home: &Tree, names: &[Name], found: &Descent) -> Result<Option<Exit>, SessionError> {
         let depth = names.len() - found.missing;
         let Some(link) = found.last.as_ref().filter(|attr| may_link_to_share(attr)) else {
             let is_entrance =
@@ -116,14 +118,11 @@ impl Exit {
             let leaves = found.is_in_directory() && names.get(depth).is_some_and(is_entrance);
             return Ok(leaves.then_some(Exit { depth: depth + 1, target: None }));
         };
-        let target = match &found.target {
-            Some(target) => target.clone(),
-            None => match home.request(Op::View(View::Readlink { ino: link.ino }), None).await?.0 {
-                Outcome::Link(target) => target,
-                _ => return Err(SessionError::wrong_reply()),
-            },
-        };
-        let target = home.decrypt_link(target).await?;
+        let target = home.target_of(link.ino, found.target.clone()).await?;
+        // Restoring the backup of a mount can store its `Shared` symlink.
+        if target == ALIAS.as_bytes() {
+            return Ok(Some(Exit { depth, target: None }));
+        }
         Ok(is_link_target(&target).then_some(Exit { depth, target: Some(target) }))
     }
 
@@ -153,7 +152,7 @@ fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Pl
 }
 
 pub async fn lookup(session: &Session, dir: Ino, name: &Name) -> Result<Option<Attr>, SessionError> {
-    match session.entry(Op::View(View::Lookup { dir, name: name.clone() }), None).await {
+    match session.ask(Op::View(View::Lookup { dir, name: name.clone() }), None).await {
         Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
         found => found.map(Some),
     }

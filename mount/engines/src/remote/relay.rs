@@ -1,6 +1,7 @@
 //! Lets a command use the login of a running mount or sync, over that program's control socket.
 //!
-//! Messages are MessagePack after a 32-bit length. Replies come in the order of the calls.
+//! Messages are MessagePack after a 32-bit length. Replies come in the order of the calls. Both ends run the same
+//! release, so the messages may change freely.
 
 mod serve;
 
@@ -20,8 +21,6 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 pub const CALLS_IN_FLIGHT: usize = super::VISITS_IN_FLIGHT;
-/// The first machine version whose mounts understand [`Call::Borrow`].
-const BORROW_VERSION: u32 = 4;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,17 +37,12 @@ pub type Reply = Result<Output, SessionError>;
 pub struct Relay {
     calls: mpsc::Sender<(Message, oneshot::Sender<Reply>)>,
     share: Option<NamespaceId>,
-    machine_version: u32,
     has_timed_out: Arc<AtomicBool>,
 }
 
 impl Relay {
     /// Starts relaying calls over `stream`. All calls fail once the next reply takes longer than `timeout`.
-    pub fn start(
-        stream: std::os::unix::net::UnixStream,
-        machine_version: u32,
-        timeout: Option<Duration>,
-    ) -> io::Result<Relay> {
+    pub fn start(stream: std::os::unix::net::UnixStream, timeout: Option<Duration>) -> io::Result<Relay> {
         stream.set_nonblocking(true)?;
         let (mut reader, mut writer) = UnixStream::from_std(stream)?.into_split();
         let (calls, mut unsent) = mpsc::channel::<(Message, oneshot::Sender<Reply>)>(CALLS_IN_FLIGHT);
@@ -62,7 +56,7 @@ impl Relay {
             }
         });
         let has_timed_out = Arc::new(AtomicBool::new(false));
-        let relay = Relay { calls, share: None, machine_version, has_timed_out: Arc::clone(&has_timed_out) };
+        let relay = Relay { calls, share: None, has_timed_out: Arc::clone(&has_timed_out) };
         tokio::spawn(async move {
             while let Some(caller) = unanswered.recv().await {
                 let received =
@@ -77,14 +71,9 @@ impl Relay {
         Ok(relay)
     }
 
-    /// The newest machine version that the mount supports. It disconnects on a request of a later version.
-    pub fn machine_version(&self) -> u32 {
-        self.machine_version
-    }
-
-    /// Sends [`Call::Borrow`], unless the host is too old for it.
+    /// Sends [`Call::Borrow`].
     pub async fn borrow_session(&self) -> Result<(), SessionError> {
-        if self.machine_version < BORROW_VERSION { Ok(()) } else { self.call(Call::Borrow).await.map(drop) }
+        self.call(Call::Borrow).await.map(drop)
     }
 
     pub fn in_share(&self, share: NamespaceId) -> Relay {
@@ -128,7 +117,7 @@ mod tests {
         for (timeout, message) in [(Some(Duration::from_millis(1)), TIMED_OUT), (None, ENDED)] {
             let (stream, host) = std::os::unix::net::UnixStream::pair().unwrap();
             let _silent_host = timeout.is_some().then_some(host);
-            let relay = Relay::start(stream, BORROW_VERSION, timeout).unwrap();
+            let relay = Relay::start(stream, timeout).unwrap();
             for _ in 0..2 {
                 assert_eq!(relay.borrow_session().await.unwrap_err().to_string(), message);
             }

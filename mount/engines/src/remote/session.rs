@@ -1,25 +1,35 @@
 //! A session for commands: either this process's own client, or one that a running mount opens for it.
 
+/// Takes the value from a call's [`Output`], which must be of this variant.
+macro_rules! output {
+    ($variant:ident, $output:expr) => {
+        match $output {
+            Output::$variant(value) => Ok(value),
+            _ => Err(SessionError::wrong_reply()),
+        }
+    };
+}
+
 mod failure;
+mod rechunk;
 mod relocation;
-mod scrub;
 mod sharing;
 
 pub use failure::{Cause, Failure};
+pub(crate) use rechunk::referenced_prefix;
 pub use relocation::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
-pub(crate) use scrub::referenced_prefix;
 pub use sharing::ShareCall;
-pub(crate) use sharing::ShareOutput;
 
 use super::relay::Relay;
 use bytes::Bytes;
-use kfs_client::content::{ExtentReader, decrypt};
-use kfs_client::{CallError, Client, ExtensionError, part};
+use kfs_client::content::ExtentReader;
+use kfs_client::reply::ReplyType;
+use kfs_client::{CallError, Client, Request, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, PathLookup, Refusal, Relative,
-    Response, Snapshot, StoredExtent, When,
+    Attr, Extension, HistoryRequest, HistoryUsage, Mark, Op, Outcome, PreflightResponse, Refusal, ShareInfo, Snapshot,
+    StoredExtent, UserKey, When,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,9 +63,14 @@ pub enum Output {
     Root(Ino),
     Reply(Box<Outcome>, Bytes),
     Plain(Bytes),
-    Share(sharing::ShareOutput),
-    Relocation(relocation::RelocationOutput),
-    Closed,
+    Shares(Vec<ShareInfo>),
+    Key(UserKey),
+    Value(SealedValue),
+    Rechunked { is_rewritten: bool },
+    Fingerprint(String),
+    Preflight(PreflightResponse),
+    Contents(Vec<Option<Bytes>>),
+    Done,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
@@ -90,41 +105,23 @@ impl From<CallError> for SessionError {
     }
 }
 
-impl From<ExtensionError> for SessionError {
-    fn from(error: ExtensionError) -> SessionError {
-        match error {
-            ExtensionError::Call(error) => error.into(),
-            ExtensionError::Unsupported => SessionError::caused(Cause::OldServers, error),
-        }
-    }
-}
-
 impl Session {
     pub async fn root(&self) -> Result<Ino, SessionError> {
-        let Output::Root(root) = self.call(Call::Root).await? else { return Err(SessionError::wrong_reply()) };
-        Ok(root)
+        output!(Root, self.call(Call::Root).await?)
     }
 
-    /// False if a mount relays the calls, and cannot decode those of this machine version.
-    pub(crate) fn can_send(&self, machine_version: u32) -> bool {
-        !matches!(self, Session::Relayed(relay) if relay.machine_version() < machine_version)
-    }
-
-    /// Returns the outcome and the reply's payload. An [optional](optional_since) request fails with `NotUnderstood` if
-    /// the servers or the relaying mount are older.
+    /// Returns the outcome and the reply's payload.
     pub async fn request(&self, op: Op, extension: Option<Extension>) -> Result<(Outcome, Bytes), SessionError> {
-        if extension.as_ref().and_then(optional_since).is_some_and(|version| !self.can_send(version)) {
-            return Err(SessionError::Refused(Refusal::NotUnderstood));
-        }
         match self.call(Call::Request(op, extension)).await? {
             Output::Reply(outcome, payload) => Ok((*outcome, payload)),
             _ => Err(SessionError::wrong_reply()),
         }
     }
 
-    /// Sends a request whose reply is an inode's attributes.
-    pub async fn entry(&self, op: Op, extension: Option<Extension>) -> Result<Attr, SessionError> {
-        entry(self.request(op, extension).await?.0)
+    /// Sends a request that returns a `T`.
+    pub async fn ask<T: ReplyType>(&self, op: Op, extension: Option<Extension>) -> Result<T, SessionError> {
+        let (outcome, payload) = self.request(op, extension).await?;
+        Ok(T::from_wire(outcome, &payload)?)
     }
 
     /// The client, if it is in this process.
@@ -152,64 +149,46 @@ impl Session {
         self.request(Extension::CARRIER, Some(Extension::Barrier)).await.map(drop)
     }
 
-    pub async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, SessionError> {
-        let (_, payload) = self.request(Extension::CARRIER, Some(Extension::History(request))).await?;
-        match Response::decode(&payload) {
-            Some(Response::History(response)) => Ok(response),
-            _ => Err(SessionError::wrong_reply()),
-        }
+    pub async fn history<T: ReplyType>(&self, request: HistoryRequest) -> Result<T, SessionError> {
+        self.ask(Extension::CARRIER, Some(Extension::History(request))).await
     }
 
-    /// Sends a create with [`Extension::Continue`], or without it if the servers or the relaying mount are older.
+    /// Sends a create with [`Extension::Continue`], or without it if the server finds the source stale.
     pub(crate) async fn continue_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
-        match self.entry(create.clone(), Some(Extension::Continue { mark, ino })).await {
+        match self.ask(create.clone(), Some(Extension::Continue { mark, ino })).await {
             // After `Stale`, separate requests tell an expired mark from a deleted directory.
-            Err(SessionError::Refused(Refusal::NotUnderstood | Refusal::Stale)) => self.entry(create, None).await,
+            Err(SessionError::Refused(Refusal::Stale)) => self.ask(create, None).await,
             reply => reply,
         }
     }
 
-    /// Sends a create with [`Extension::Restore`]. Fails with `NotUnderstood` if the servers or the relaying mount are older.
+    /// Sends a create with [`Extension::Restore`].
     pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
-        self.entry(create, Some(Extension::Restore { mark, ino })).await
+        self.ask(create, Some(Extension::Restore { mark, ino })).await
     }
 
-    /// For each of these inodes that a save or restore has replaced, the inode that its file has now. Empty below
-    /// machine version 5.
+    /// For each of these inodes that a save or restore has replaced, the inode that its file has now.
     pub async fn successors(&self, inodes: &[Ino]) -> Result<BTreeMap<Ino, Ino>, SessionError> {
         let mut all = BTreeMap::new();
         for batch in inodes.chunks(HistoryRequest::MAX_TRACED_INODES) {
-            match self.history(HistoryRequest::Successors { inodes: batch.to_vec() }).await {
-                Ok(HistoryResponse::Successors(found)) => all.extend(found),
-                Ok(_) => return Err(SessionError::wrong_reply()),
-                Err(SessionError::Refused(Refusal::NotUnderstood)) => break,
-                Err(error) => return Err(error),
-            }
+            all.extend(self.history::<Vec<(Ino, Ino)>>(HistoryRequest::Successors { inodes: batch.to_vec() }).await?);
         }
         Ok(all)
     }
 
     /// Sends a request whose response is the usage.
     pub async fn manage(&self, request: HistoryRequest) -> Result<HistoryUsage, SessionError> {
-        match self.history(request).await? {
-            HistoryResponse::Usage(usage) => Ok(usage),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        self.history(request).await
     }
 
     pub async fn snapshots(&self) -> Result<Vec<Snapshot>, SessionError> {
-        match self.history(HistoryRequest::Snapshots).await? {
-            HistoryResponse::Snapshots(snapshots) => Ok(snapshots),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        self.history(HistoryRequest::Snapshots).await
     }
 
     pub async fn find_mark(&self, when: When) -> Result<Option<Mark>, SessionError> {
         match self.history(HistoryRequest::Resolve(when)).await {
-            Ok(HistoryResponse::Mark(mark)) => Ok(Some(mark)),
-            Ok(_) => Err(SessionError::wrong_reply()),
             Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
-            Err(error) => Err(error),
+            mark => mark.map(Some),
         }
     }
 
@@ -225,8 +204,7 @@ impl Session {
     }
 
     async fn plain(&self, call: Call) -> Result<Bytes, SessionError> {
-        let Output::Plain(bytes) = self.call(call).await? else { return Err(SessionError::wrong_reply()) };
-        Ok(bytes)
+        output!(Plain, self.call(call).await?)
     }
 
     async fn call(&self, call: Call) -> Result<Output, SessionError> {
@@ -241,34 +219,19 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
     match call {
         Call::Root | Call::Borrow => Ok(Output::Root(client.root())),
         Call::Share(call) => sharing::execute(client, call).await,
-        Call::Relocation(call) => Box::pin(relocation::execute(client, call)).await.map(Output::Relocation),
+        Call::Relocation(call) => Box::pin(relocation::execute(client, call)).await,
         Call::Close => {
             client.clone().close().await;
-            Ok(Output::Closed)
+            Ok(Output::Done)
         }
         Call::Request(op, extension) => {
-            let reply = match extension {
-                Some(extension) => {
-                    let has_fallback = optional_since(&extension).is_some();
-                    let wait_limit = client.patience().bounded(client.timeout());
-                    let reply = match is_per_entry(&op, Some(&extension)) {
-                        true => client
-                            .call_batched(op, Some(extension), Bytes::new(), &wait_limit)
-                            .await
-                            .map_err(Into::into),
-                        false => client.call_extended(op, extension, &wait_limit).await,
-                    };
-                    match reply {
-                        Err(ExtensionError::Unsupported) if has_fallback => {
-                            return Err(SessionError::Refused(Refusal::NotUnderstood));
-                        }
-                        reply => reply?,
-                    }
-                }
-                None if is_per_entry(&op, None) => {
-                    client.call_batched(op, None, Bytes::new(), &client.patience()).await?
-                }
-                None => client.call(op, Bytes::new(), &client.patience()).await?,
+            let wait_limit = client.patience();
+            let wait_limit = if extension.is_some() { wait_limit.bounded(client.timeout()) } else { wait_limit };
+            let is_batched = is_per_entry(&op, extension.as_ref());
+            let request = Request::new(op).with_modifier(extension);
+            let reply = match is_batched {
+                true => client.requests().call_batched(request, &wait_limit).await?,
+                false => client.requests().call(request, &wait_limit).await?,
             };
             Ok(Output::Reply(Box::new(reply.outcome), reply.payload))
         }
@@ -278,21 +241,6 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
                 client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?;
             Ok(Output::Plain(plain.into()))
         }
-    }
-}
-
-pub(crate) fn entry(outcome: Outcome) -> Result<Attr, SessionError> {
-    if let Outcome::Entry(attr) = outcome { Ok(attr) } else { Err(SessionError::wrong_reply()) }
-}
-
-/// The machine version that a request needs, if its callers can do without it.
-fn optional_since(extension: &Extension) -> Option<u32> {
-    match extension {
-        Extension::History(request) => Some(request.machine_version()).filter(|version| *version > 2),
-        Extension::Restore { .. } => Some(Extension::RESTORE_VERSION),
-        Extension::Continue { .. } => Some(Relative::MACHINE_VERSION),
-        Extension::Path(_) => Some(PathLookup::MACHINE_VERSION),
-        _ => None,
     }
 }
 
@@ -316,7 +264,8 @@ async fn read(client: &Client, extent: StoredExtent, inline: Option<Bytes>) -> R
 async fn read_chunk(client: &Client, extent: &StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
     let sealed = match inline {
         Some(sealed) => sealed,
-        None => client.download(&extent.chunk, Some(0), &client.patience()).await?,
+        None => client.content().download(&extent.chunk, Some(0), &client.patience()).await?,
     };
-    decrypt(client, extent.key.clone(), extent.chunk.hash, extent.len, sealed).await.map_err(SessionError::unreadable)
+    let plain = client.content().decrypt(extent.key.clone(), extent.chunk.hash, extent.len, sealed).await;
+    plain.map_err(SessionError::unreadable)
 }

@@ -2,26 +2,28 @@
 
 mod content;
 mod descent;
+mod folders;
 mod refusals;
 mod shares;
 
+pub(crate) use content::disarmed;
 pub(super) use descent::{Descent, Fetch};
 
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{Entry, RemoteError, wrong};
+use crate::remote::{Entry, RemoteError};
 use bytes::Bytes;
 use content::READER_BYTES;
-use kfs_sys::text::printable;
+use kfs_base::escape::printable;
+use kfs_client::reply::{Extents, ReplyType, Xattrs};
 use proto::chunk::SealedValue;
 use proto::message::{
-    Attr, Extension, HistoryRequest, HistoryResponse, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source,
-    StoredExtent, Upload, Version, View,
+    Attr, Extension, HistoryRequest, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source, StoredExtent, Upload,
+    Version, View, When,
 };
 use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
@@ -38,11 +40,11 @@ pub struct Tree {
     pub session: Session,
     pub root: Ino,
     mark: Option<Mark>,
+    /// Selects the state of the shares that paths lead into. Without it, a past tree uses its mark's time.
+    in_shares: Option<Arc<When>>,
     /// How many names of a path lead to `root`.
     depth: usize,
     shares: Arc<shares::OpenShares>,
-    /// The servers have refused to look up a whole path.
-    has_old_servers: Arc<AtomicBool>,
     /// The extents that came with [`Tree::open_file`]. Only the file's first read takes them.
     first_page: Option<Arc<Mutex<Option<ExtentPage>>>>,
     /// The bytes that readers may have in flight. See [`Tree::reserve`].
@@ -79,20 +81,24 @@ impl ExtentPage {
 impl Tree {
     pub fn live(session: Session, root: Ino) -> Tree {
         let budget = Arc::new(Semaphore::new(LISTINGS_IN_FLIGHT * READER_BYTES as usize));
-        Tree {
-            session,
-            root,
-            mark: None,
-            depth: 0,
-            shares: Arc::default(),
-            has_old_servers: Arc::default(),
-            first_page: None,
-            budget,
-        }
+        Tree { session, root, mark: None, in_shares: None, depth: 0, shares: Arc::default(), first_page: None, budget }
     }
 
     pub fn at(&self, mark: Mark) -> Tree {
-        Tree { mark: Some(mark), first_page: None, ..self.clone() }
+        self.at_with_shares(mark, None)
+    }
+
+    /// [`Tree::at`] for a mark whose time is not the one that is meant, because each share has its own marks.
+    pub fn at_with_shares(&self, mark: Mark, in_shares: Option<When>) -> Tree {
+        Tree { mark: Some(mark), in_shares: in_shares.map(Arc::new), first_page: None, ..self.clone() }
+    }
+
+    pub fn mark(&self) -> Option<Mark> {
+        self.mark
+    }
+
+    pub fn in_shares(&self) -> Option<When> {
+        self.in_shares.as_deref().cloned()
     }
 
     pub fn is_past(&self) -> bool {
@@ -109,8 +115,13 @@ impl Tree {
         Ok(self.send(op).await.map_err(self.error_at(path))?.0)
     }
 
+    /// [`Tree::call`] for a request that returns a `T`.
+    pub async fn ask<T: ReplyType>(&self, path: &OsStr, op: Op) -> Result<T, RemoteError> {
+        self.session.ask(op, self.modifier()).await.map_err(self.error_at(path))
+    }
+
     pub async fn entry(&self, path: &OsStr, op: Op) -> Result<Attr, RemoteError> {
-        super::session::entry(self.call(path, op).await?).map_err(|_| wrong(path))
+        self.ask(path, op).await
     }
 
     /// Returns the attributes of the inode at `path`.
@@ -153,10 +164,7 @@ impl Tree {
         from: Position,
     ) -> Result<(Vec<Version>, Option<Position>), RemoteError> {
         let page = self.session.history(HistoryRequest::Versions { path: self.names(path)?, from }).await;
-        match page.map_err(RemoteError::call(path))? {
-            HistoryResponse::Versions { versions, next } => Ok((versions, next)),
-            _ => Err(wrong(path)),
-        }
+        page.map_err(RemoteError::call(path))
     }
 
     /// Every entry of the directory, page by page, until `each` fails.
@@ -187,9 +195,7 @@ impl Tree {
         let (mut after, mut reservation) = (None, None);
         loop {
             let page = View::Readdir { dir, after: after.take(), limit };
-            let Outcome::Listing(Listing { entries, end, .. }) = self.call(path, Op::View(page)).await? else {
-                return Err(wrong(path).into());
-            };
+            let Listing { entries, end, .. } = self.ask(path, Op::View(page)).await?;
             after = entries.last().map(Listed::cursor);
             entries.into_iter().try_for_each(&mut each)?;
             if end || after.is_none() {
@@ -209,21 +215,24 @@ impl Tree {
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, RemoteError> {
-        let path = OsStr::new("(symlink)");
-        match self.call(path, Op::View(View::Readlink { ino })).await? {
-            Outcome::Link(target) => self.session.decrypt_link(target).await.map_err(RemoteError::call(path)),
-            _ => Err(wrong(path)),
-        }
+        self.target_of(ino, None).await.map_err(self.error_at(OsStr::new("(symlink)")))
+    }
+
+    /// A symlink's target. `sealed` saves the request, if an earlier reply had it.
+    pub(super) async fn target_of(&self, ino: Ino, sealed: Option<SealedValue>) -> Result<Bytes, SessionError> {
+        let sealed = match sealed {
+            Some(sealed) => sealed,
+            None => self.session.ask(Op::View(View::Readlink { ino }), self.modifier()).await?,
+        };
+        self.session.decrypt_link(sealed).await
     }
 
     pub async fn xattrs(&self, path: &OsStr, attr: &Attr) -> Result<BTreeMap<Vec<u8>, SealedValue>, RemoteError> {
         if !attr.has_xattrs {
             return Ok(BTreeMap::new());
         }
-        match self.call(path, Op::View(View::Xattrs { ino: attr.ino })).await? {
-            Outcome::Xattrs(all) => Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect()),
-            _ => Err(wrong(path)),
-        }
+        let all: Xattrs = self.ask(path, Op::View(View::Xattrs { ino: attr.ino })).await?;
+        Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect())
     }
 
     pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
@@ -232,14 +241,17 @@ impl Tree {
             return Ok(page);
         }
         let view = View::Extents { ino, from, limit: PAGE_EXTENTS };
-        match self.send(Op::View(view)).await.map_err(self.error_at(path))? {
-            (Outcome::Extents { attr, extents, end }, payload) => Ok(ExtentPage::new(attr, extents, end, payload)),
-            _ => Err(wrong(path)),
-        }
+        let (outcome, payload) = self.send(Op::View(view)).await.map_err(self.error_at(path))?;
+        let Extents { attr, extents, end } = Extents::from_wire(outcome, &payload).map_err(RemoteError::call(path))?;
+        Ok(ExtentPage::new(attr, extents, end, payload))
     }
 
     async fn send(&self, op: Op) -> Result<(Outcome, Bytes), SessionError> {
-        self.session.request(op, self.mark.map(|mark| Extension::At { mark, cache: false })).await
+        self.session.request(op, self.modifier()).await
+    }
+
+    fn modifier(&self) -> Option<Extension> {
+        self.mark.map(|mark| Extension::At { mark, cache: false })
     }
 
     /// Returns a function that adds `path` to the error of a request in this tree.

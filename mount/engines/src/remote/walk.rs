@@ -56,6 +56,21 @@ pub async fn walk<N, T, E, F: Future<Output = Result<Visited<N, T>, E>>>(
     }
 }
 
+/// A [`walk`] that returns all its outputs.
+pub async fn gather<N, T, E, F: Future<Output = Result<Visited<N, T>, E>>>(
+    roots: Vec<N>,
+    progress: &ProgressBar,
+    visit: impl FnMut(N) -> F,
+) -> Result<Vec<T>, E> {
+    let mut outputs = Vec::new();
+    let add = |output| {
+        outputs.push(output);
+        Ok(())
+    };
+    walk(roots, progress, visit, add).await?;
+    Ok(outputs)
+}
+
 /// The index among its siblings of each ancestor and of the node itself. Ranks sort in depth-first order.
 type Rank = Vec<usize>;
 

@@ -27,7 +27,7 @@ const SMALL_BYTES: u64 = 64 << 10;
 const BATCH_BYTES: u64 = 512 << 10;
 
 /// One pass that copies a folder into its share.
-pub struct Mirror<'a> {
+pub struct Fill<'a> {
     from: Tree,
     mark: Mark,
     to: &'a Tree,
@@ -35,13 +35,12 @@ pub struct Mirror<'a> {
     budget: Semaphore,
 }
 
-impl<'a> Mirror<'a> {
-    pub fn new(home: &Tree, mark: Mark, to: &'a Tree, pass: CopyPass) -> Mirror<'a> {
-        Mirror { from: home.at(mark), mark, to, pass, budget: Semaphore::new(BYTES_IN_FLIGHT) }
+impl<'a> Fill<'a> {
+    pub fn new(home: &Tree, mark: Mark, to: &'a Tree, pass: CopyPass) -> Fill<'a> {
+        Fill { from: home.at(mark), mark, to, pass, budget: Semaphore::new(BYTES_IN_FLIGHT) }
     }
 
     pub async fn run(&self, source: &Inventory, reporter: &dyn Reporter) -> Result<()> {
-        let has_batches = self.from.session.has_preflight().await?;
         let present = Inventory::read(self.to, self.to.root, reporter).await?;
         let wanted: HashMap<&Path, &Node> = source.nodes().map(|node| (&*node.path, node)).collect();
 
@@ -72,8 +71,7 @@ impl<'a> Mirror<'a> {
             let mut first_names = BTreeSet::new();
             let is_new = |node: &&Node| !copies.contains_key(&node.attr.ino) && first_names.insert(node.attr.ino);
             let (new, links): (Vec<&Node>, Vec<&Node>) = level.iter().filter(is_missing).partition(is_new);
-            let (small, mut others): (Vec<&Node>, Vec<&Node>) =
-                new.into_iter().partition(|node| has_batches && is_small(&node.attr));
+            let (small, mut others): (Vec<&Node>, Vec<&Node>) = new.into_iter().partition(|node| is_small(&node.attr));
             let copied = stream::iter(batches(&small)).map(|batch| self.copy_small(batch, &copies, &bar));
             others.extend(copied.buffer_unordered(BATCHES_IN_FLIGHT).try_concat().await?);
             let created = pipeline(others.iter().map(|node| self.create(node, copies[&node.dir].ino, &bar))).await?;
@@ -155,7 +153,7 @@ impl<'a> Mirror<'a> {
     }
 
     async fn change(&self, upload: Upload) -> Result<Attr> {
-        Ok(self.to.session.entry(Op::Upload(upload), Some(Extension::Relocate(Relocate::Copy(self.pass)))).await?)
+        Ok(self.to.session.ask(Op::Upload(upload), Some(Extension::Relocate(Relocate::Copy(self.pass)))).await?)
     }
 }
 
@@ -181,11 +179,11 @@ fn new_inode(&Attr { ino, kind, mode, uid, gid, rdev, .. }: &Attr) -> NewInode {
     NewInode { kind, mode, umask: 0, uid, gid, rdev, target: None, ino: None, reserved: false }
 }
 
-/// Whether an earlier pass has made a copy that can stay. Older servers tag no directories.
+/// Whether an earlier pass has made a copy that can stay.
 fn is_reusable(copy: &Attr, source: &Attr) -> bool {
     match copy.kind {
         kind if kind != source.kind => false,
-        FileKind::Dir => [0, source_tag(source.ino)].contains(&copy.rdev),
+        FileKind::Dir => copy.rdev == source_tag(source.ino),
         _ => is_current(copy, source),
     }
 }

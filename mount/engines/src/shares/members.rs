@@ -1,67 +1,85 @@
 //! Grants and revokes access to a folder, and transfers and deletes shares.
 
 use super::pins::Pin;
-use super::{places, relocate};
+use super::{folder, relocate};
 use crate::history::snapshots;
 use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
 use crate::remote::session::{SessionError, ShareCall};
-use crate::remote::{RemoteError, Tree, is_connection_failure, names};
+use crate::remote::{RemoteError, Tree, names};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
-use kfs_sys::text::{quoted, shown};
+use kfs_base::consent::ADD_YES;
+use kfs_base::escape::{quoted, shown};
 use proto::Name;
-use proto::consent::ADD_YES;
 use proto::keys::ShareSecret;
-use proto::message::{Delete, Extension, FileKind, Op, Refusal, Role, ShareInfo, UserKey, UserName};
+use proto::message::{Refusal, Role, ShareChange, ShareInfo, UserKey, UserName};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 pub struct Grant {
-    pub member: UserName,
+    pub members: Vec<UserName>,
     pub role: Role,
+    /// Takes effect before the members get access.
+    pub limit: Option<ShareChange>,
     /// The name of a new share, if it differs from the folder's.
     pub name: Option<Name>,
-    /// The member's key, if the user has confirmed it.
+    /// The only member's key, if the user has confirmed it.
     pub fingerprint: Option<String>,
     /// The state directory, which holds the pinned keys of other users.
     pub state_dir: PathBuf,
 }
 
-/// Shares the folder at `path` if it is not shared yet. Returns the share and the member's key.
-pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Reporter) -> Result<(ShareInfo, UserKey)> {
+/// Shares the folder at `path` if it is not shared yet. Returns the share and the members' keys.
+pub async fn grant(
+    home: &Tree,
+    path: &OsStr,
+    grant: &Grant,
+    reporter: &dyn Reporter,
+) -> Result<(ShareInfo, Vec<UserKey>)> {
     let (Grant { role, name, .. }, session) = (grant, &home.session);
-    let shares = session.shares().await?;
+    let shares = home.shares().await?;
     let (checked, existing, is_below_marker) = tokio::join!(
-        checked_key(home, grant, &shares),
+        checked_keys(home, grant, &shares),
         own_share(home, path, shares.iter().filter(|share| is_visible(share))),
         git_marker::is_below_marker(home, path)
     );
-    let (key, pin) = checked?;
-    let (share, original) = match existing? {
+    let (keys, pins) = checked?;
+    let existing = existing?;
+    pins.iter().try_for_each(Pin::save)?;
+    let is_vacant = |share: &ShareInfo| share.folder.link().is_none() && share.transferred_to.is_none();
+    let (share, original) = match existing {
         Some(share) if name.as_ref().is_some_and(|name| *name != share.name) => {
             bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
         }
-        Some(share) => (share, None),
-        // Without this check, the share's name is still refused as taken.
-        None => match places::displaced_at(home, path).await.unwrap_or_default() {
-            Some(place) if name.as_ref().is_none_or(|name| *name == place.share.name) => {
-                // The user may still need the files of a folder that was only renamed.
-                ensure!(place.moved_to.is_none(), "{place}; for a separate share, choose a name with --name");
-                let share = &place.share;
+        Some(share) => {
+            if is_vacant(&share) {
+                relocate::finish_adoption(home, path, &share, reporter).await?;
+            }
+            // A new member's history starts after what mounts have already deleted.
+            home.in_share(share.namespace, 0).await?.session.barrier().await?;
+            (share, None)
+        }
+        None => match named_share(&shares, path, name.as_ref())?.filter(|share| is_vacant(share)) {
+            Some(share) => {
                 // Other members would get files that the command does not give them.
                 ensure!(
-                    share.members.iter().all(|member| member.user == key),
-                    "{} is in the place of the share {}, which has other members; to give all of them its files, run \
-                     `kfs share --adopt {}`; for a separate share, choose a name with --name",
-                    shown(path),
+                    share.members.iter().all(|member| keys.contains(&member.user)),
+                    "the share {} has other members; to give all of them the files of {}, run `kfs share --adopt {}`; \
+                     for a separate share, choose a name with --name",
                     path_of(share),
+                    shown(path),
                     quoted(path)
                 );
-                relocate::adopt(home, path, &place, reporter).await?;
-                (place.share, None)
+                let old = home.in_share(share.namespace, 0).await?;
+                if !old.entries(old.root).await?.is_empty() {
+                    let effect = format!("this replaces the files of the existing share {}", path_of(share));
+                    reporter.confirm(effect, "choose another name with --name, or add --yes").await?;
+                }
+                relocate::adopt(home, path, share, reporter).await?;
+                (share.clone(), None)
             }
-            _ => {
+            None => {
                 let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
                 (share, Some(original))
             }
@@ -70,39 +88,70 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
     let carried =
         if matches!(is_below_marker, Ok(false)) { Ok(false) } else { git_marker::carry(home, path, path).await };
     let is_marked = carried.with_context(|| {
-        format!(
-            "cannot create {GIT_MARKER} in {}, so {} has no access yet; run this command again",
-            shown(path),
-            key.name
-        )
+        format!("cannot create {GIT_MARKER} in {}, so nobody was given access yet; run this command again", shown(path))
     })?;
     if is_marked {
         reporter.notice(git_marker::notice(path));
     }
-    pin.save()?;
-    session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
+    if let Some(limit) = &grant.limit {
+        session.sharing(ShareCall::Amend(share.namespace, limit.clone())).await?;
+    }
+    for key in &keys {
+        session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
+    }
+    if !share.suspended.is_empty() {
+        session.sharing(ShareCall::Amend(share.namespace, ShareChange::Confirm(grant.members.clone()))).await?;
+    }
     let removed = match original {
         Some(original) => relocate::discard(home, &share, &original, reporter).await,
         None => relocate::remove_original(home, &share, reporter).await,
     };
     removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
-    Ok((share, key))
+    Ok((share, keys))
 }
 
-/// Makes the directory at `path` the content of the share whose place it has taken.
-pub async fn adopt(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
-    let shares = home.session.shares().await?;
+pub async fn amend(home: &Tree, path: &OsStr, change: ShareChange) -> Result<ShareInfo> {
+    let share = existing_share(home, path).await?;
+    home.session.sharing(ShareCall::Amend(share.namespace, change)).await?;
+    Ok(share)
+}
+
+/// Readmits the suspended members of the share at `path`, or else of all the user's shares. Returns the changed shares
+/// as they were before.
+pub async fn confirm(home: &Tree, path: Option<&OsStr>) -> Result<Vec<ShareInfo>> {
+    let mut shares = match path {
+        Some(path) => vec![existing_share(home, path).await?],
+        None => home.shares().await?,
+    };
+    shares.retain(|share| share.role == Some(Role::Owner) && !share.suspended.is_empty());
+    for share in &shares {
+        home.session.sharing(ShareCall::Amend(share.namespace, ShareChange::Confirm(share.suspended.clone()))).await?;
+    }
+    Ok(shares)
+}
+
+/// Makes the directory at `path` the content and the folder of the user's share `name`, or else of its own name.
+pub async fn adopt(home: &Tree, path: &OsStr, name: Option<&Name>, reporter: &dyn Reporter) -> Result<ShareInfo> {
+    let shares = home.shares().await?;
     if let Some(share) = own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
         // An earlier run may have been interrupted.
         relocate::remove_original(home, &share, reporter).await?;
-        relocate::remove_adopted(home, path, &share, reporter).await?;
+        relocate::finish_adoption(home, path, &share, reporter).await?;
         return Ok(share);
     }
-    let place = places::displaced_at(home, path).await?;
-    let place = place
-        .with_context(|| format!("{} is not a directory in the place of a share; see `kfs shares`", shown(path)))?;
-    relocate::adopt(home, path, &place, reporter).await?;
-    Ok(place.share)
+    let share = named_share(&shares, path, name)?.with_context(|| {
+        format!("you have no share with the name of {}; choose one from `kfs shares` with --name", shown(path))
+    })?;
+    relocate::adopt(home, path, share, reporter).await?;
+    Ok(share.clone())
+}
+
+/// The user's own share of this name, or else of the last name in `path`.
+fn named_share<'a>(shares: &'a [ShareInfo], path: &OsStr, name: Option<&Name>) -> Result<Option<&'a ShareInfo>> {
+    let name = name.cloned().or(names(path)?.pop());
+    let is_it =
+        |share: &&ShareInfo| is_visible(share) && share.role == Some(Role::Owner) && Some(&share.name) == name.as_ref();
+    Ok(shares.iter().filter(is_it).min_by_key(|share| share.transferred_to.is_some()))
 }
 
 /// Makes the user of `grant` the owner of the share at `path`. Returns the share and that user's key.
@@ -112,8 +161,9 @@ pub async fn transfer(
     grant: &Grant,
     reporter: &dyn Reporter,
 ) -> Result<(ShareInfo, UserKey)> {
-    let mut shares = home.session.shares().await?;
-    let (key, pin) = checked_key(home, grant, &shares).await?;
+    let mut shares = home.shares().await?;
+    let (mut keys, pins) = checked_keys(home, grant, &shares).await?;
+    let key = keys.pop().context("name a user")?;
     // A repeated command finds that the share already has its new owner.
     shares.retain(|share| {
         is_visible(share) && share.transferred_to.as_ref() == Some(&key.name) && !share.is_owner_removed
@@ -126,7 +176,7 @@ pub async fn transfer(
     ensure!(share.is_committed, "{} is unfinished; run `kfs share` without --transfer first", path_of(&share));
     // Finish an interrupted `kfs share` now, while this user is still the owner.
     relocate::remove_original(home, &share, reporter).await?;
-    pin.save()?;
+    pins.iter().try_for_each(Pin::save)?;
     let transferred = home.session.sharing(ShareCall::Transfer(share.namespace, key.clone())).await;
     transferred.with_context(|| format!("cannot transfer {} to {}", path_of(&share), key.name))?;
     Ok((share, key))
@@ -134,7 +184,7 @@ pub async fn transfer(
 
 /// Trusts the key that the server offers for the share at `path`, if it has the `confirmed` fingerprint.
 pub async fn accept(home: &Tree, path: &OsStr, confirmed: Option<String>) -> Result<ShareInfo> {
-    let mut shares = home.session.shares().await?;
+    let mut shares = home.shares().await?;
     shares.retain(is_visible);
     let place = locate(&home.session, &names(path)?, &shares).await.map_err(RemoteError::call(path))?;
     let Place::Share { share, .. } = place else { bail!("{} is not a share; see `kfs shares`", shown(path)) };
@@ -156,27 +206,27 @@ pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
     })
 }
 
-async fn checked_key(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(UserKey, Pin)> {
-    let (Grant { member, fingerprint, state_dir, .. }, session) = (grant, &home.session);
+async fn checked_keys(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(Vec<UserKey>, Vec<Pin>)> {
+    let (Grant { members, fingerprint, state_dir, .. }, session) = (grant, &home.session);
+    ensure!(fingerprint.is_none() || members.len() == 1, "--fingerprint is the key of one user; add that user alone");
     let owner = session.user_key(None).await?;
-    ensure!(owner.name != *member, "you are {member}; name another user to share with");
-    let key = match session.user_key(Some(member.clone())).await {
-        Err(SessionError::Refused(Refusal::NoSuchUser)) => {
-            bail!("there is no user {member}; check the name with your administrator")
-        }
-        key => key?,
-    };
-    let pin = Pin::check(state_dir, &owner, &key, shares, fingerprint.as_deref())?;
-    Ok((key, pin))
+    let (mut keys, mut pins) = (Vec::new(), Vec::new());
+    for member in members {
+        ensure!(owner.name != *member, "you are {member}; name another user to share with");
+        let key = match session.user_key(Some(member.clone())).await {
+            Err(SessionError::Refused(Refusal::NoSuchUser)) => {
+                bail!("there is no user {member}; check the name with your administrator")
+            }
+            key => key?,
+        };
+        pins.push(Pin::check(state_dir, &owner, &key, shares, fingerprint.as_deref())?);
+        keys.push(key);
+    }
+    Ok((keys, pins))
 }
 
 pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<ShareInfo> {
-    let share = match existing_share(home, path).await {
-        Err(error) if !is_connection_failure(&error) => {
-            places::displaced_at(home, path).await?.filter(|place| place.moved_to.is_none()).ok_or(error)?.share
-        }
-        share => share?,
-    };
+    let share = existing_share(home, path).await?;
     let was_member = share.members.iter().any(|current| current.user.name == member);
     // Also for a non-member: an interrupted command may not have waited for the sessions to end.
     home.session.sharing(ShareCall::Revoke(share.namespace, member.clone())).await?;
@@ -200,7 +250,7 @@ pub async fn rekey(home: &Tree, path: &OsStr, epoch: Option<u32>) -> Result<(Sha
 /// Ends the user's membership of a share. Also succeeds for a former member, so that an interrupted command can be
 /// repeated.
 pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
-    let (mut shares, names) = (home.session.shares().await?, names(path)?);
+    let (mut shares, names) = (home.shares().await?, names(path)?);
     // A former share can have the name of a current one.
     shares.sort_by_key(|share| !is_visible(share));
     let Place::Share { share, depth } =
@@ -221,7 +271,7 @@ pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
     if share.role == Some(Role::Writer)
         && let Ok(tree) = home.in_share(share.namespace, depth).await
     {
-        let _ = tree.session.request(Extension::CARRIER, Some(Extension::Barrier)).await;
+        let _ = tree.session.barrier().await;
     }
     home.close_shares().await;
     home.session.sharing(ShareCall::Leave(share.namespace)).await?;
@@ -257,29 +307,19 @@ pub async fn delete_share(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
         for part in &parts {
             snapshots::remove(&tree.session, part).await?;
         }
+        let folder = folder::path(home, &share).await?;
         home.close_shares().await;
         home.session.sharing(ShareCall::Delete(share.namespace)).await?;
-        remove_link(home, path).await?;
-        places::forget(home, &share).await;
+        folder::remove_link(home, folder.as_deref().unwrap_or(path)).await?;
     } else {
         relocate::cancel(home, &share, reporter).await?;
     }
     Ok(share)
 }
 
-async fn remove_link(home: &Tree, path: &OsStr) -> Result<()> {
-    if home.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Symlink)
-        && let Some((parent, name)) = Path::new(path).parent().zip(names(path)?.pop())
-    {
-        let dir = home.resolve(parent.as_os_str()).await?.ino;
-        home.call(path, Op::Delete(Delete::Unlink { dir, name })).await?;
-    }
-    Ok(())
-}
-
 /// The user's share at `path`, even an unfinished one.
 async fn existing_share(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
-    let shares = home.session.shares().await?;
+    let shares = home.shares().await?;
     if let Some(share) = own_share(home, path, shares.iter().filter(|share| share.role.is_some())).await? {
         return Ok(share);
     }

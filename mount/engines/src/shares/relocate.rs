@@ -5,23 +5,23 @@
 
 mod adopt;
 
-pub use adopt::{adopt, remove_adopted};
+pub use adopt::{adopt, finish_adoption};
 
+use super::fill::Fill;
 use super::inventory::{Inventory, Node};
-use super::mirror::Mirror;
 use super::space::{self, HistoryCost};
-use super::{places, privacy, writers};
-use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
-use crate::remote::session::{Session, SessionError, ShareCall};
+use super::{privacy, writers};
+use crate::remote::place::{is_link_target, lookup, path_of};
+use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::BinaryBytes;
-use kfs_sys::text::shown;
-use proto::chunk::ValuePurpose;
+use kfs_base::escape::shown;
+use kfs_client::reply::Statfs;
 use proto::message::{
-    Attr, CopyPass, Delete, Extension, FileKind, HistoryRequest, Mark, NewInode, Op, Outcome, Refusal, Relocate,
-    RenameHow, Role, SessionOp, ShareInfo, Upload, View, When,
+    Attr, CopyPass, Delete, Extension, FileKind, HistoryRequest, Mark, NewInode, Op, Refusal, Relocate, RenameHow,
+    Role, SessionOp, ShareInfo, Upload, View, When,
 };
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +89,6 @@ pub async fn into_share(
     for number in 0..MAX_PASSES {
         tokio::time::sleep(PAUSE * number).await;
         let Err(error) = folder.pass(&share, &entry, reporter).await else {
-            places::remember(home, &share, path).await;
             if folder.is_narrowed {
                 reporter.notice(format!(
                     "{} is below a private directory, so {shared} has mode {:o} to keep other local accounts out; \
@@ -98,15 +97,15 @@ pub async fn into_share(
                     folder.inventory.top.mode
                 ));
             }
+            if let Some(node) = folder.inventory.nodes().find(|node| node.attr.mode & 0o044 == 0) {
+                let private = shown(folder.path.join(&node.path));
+                reporter
+                    .notice(format!("members can read everything in the share whatever its mode, including {private}"));
+            }
             for link in &folder.outward_links {
                 reporter
                     .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));
             }
-            reporter.notice(format!(
-                "{} now links to {shared}; mounts with `-o share_dirs` show it as a directory, while in others \
-                 `cp -r` and `tar` copy only the link",
-                shown(path)
-            ));
             return Ok((share, folder.inventory));
         };
         cause = match refusal(&error) {
@@ -216,10 +215,8 @@ impl<'a> Folder<'a> {
     }
 
     async fn check_quota(&self) -> Result<()> {
-        let statfs = self.home.call(self.path.as_os_str(), Op::View(View::Statfs)).await?;
-        let Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used } = statfs else {
-            bail!(SessionError::wrong_reply())
-        };
+        let Statfs { bytes_total, bytes_used, inodes_total, inodes_used } =
+            self.home.ask(self.path.as_os_str(), Op::View(View::Statfs)).await?;
         let needed = self.inventory.usage();
         let lack = match (bytes_total.saturating_sub(bytes_used), inodes_total.saturating_sub(inodes_used)) {
             (bytes, _) if bytes < needed.bytes => {
@@ -243,13 +240,6 @@ impl<'a> Folder<'a> {
     /// Refuses a move that would do harm, before anything is copied.
     async fn preflight(&self, is_resumed: bool, reporter: &dyn Reporter) -> Result<()> {
         let session = &self.home.session;
-        if !session.has_preflight().await? {
-            reporter.notice(
-                "warning: cannot look for open files, so close them yourself; to have them checked, upgrade all \
-                 servers and mounts"
-                    .to_owned(),
-            );
-        }
         if !is_resumed {
             space::check_disk(session, self.inventory.usage().bytes).await?;
         }
@@ -266,7 +256,7 @@ impl<'a> Folder<'a> {
             *self = Folder::read(home, self.path, share.origin, mark, reporter).await?;
         }
         ensure!(self.linked.is_subset(&guarded), SessionError::Refused(Refusal::Conflict));
-        Mirror::new(home, mark, &home.in_share(share.namespace, 0).await?, pass).run(&self.inventory, reporter).await?;
+        Fill::new(home, mark, &home.in_share(share.namespace, 0).await?, pass).run(&self.inventory, reporter).await?;
         self.cost.check(home).await?;
         self.commit(share, pass, entry, reporter).await
     }
@@ -277,10 +267,14 @@ impl<'a> Folder<'a> {
         let copy = self.home.in_share(share.namespace, 0).await?.session;
         let copied = copy.mark_now().await?;
         remove_spare_link(self.home, dir, share).await?;
-        let new = new_link(session, share, &self.inventory.top).await?;
+        let new = new_link(self.home, share, &self.inventory.top).await?;
         let create = Upload::Create { dir, name: from.clone(), new };
-        session.request(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
-        // Members must not find files that an earlier pass copied and the owner has deleted since.
+        let link: Attr = session.ask(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
+        // An interrupted command has registered its own link, and the folder has moved since.
+        if link.folder_of().is_none() {
+            self.home.set_folder(share.namespace, link.ino).await?;
+        }
+        // What earlier passes copied is not the share's history.
         copy.manage(HistoryRequest::Purge { before: Some(copied) }).await?;
         // Last, so that programs have the least time to open another file.
         if let Err(error) = writers::wait(session, self.path, &self.inventory, reporter).await {
@@ -297,18 +291,8 @@ impl<'a> Folder<'a> {
 }
 
 /// The link that replaces the folder `top`.
-async fn new_link(session: &Session, share: &ShareInfo, top: &Attr) -> Result<NewInode, SessionError> {
-    Ok(NewInode {
-        kind: FileKind::Symlink,
-        mode: PRIMARY_LINK_MODE,
-        umask: 0,
-        uid: top.uid,
-        gid: top.gid,
-        rdev: 0,
-        target: Some(session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?),
-        ino: None,
-        reserved: false,
-    })
+async fn new_link(home: &Tree, share: &ShareInfo, top: &Attr) -> Result<NewInode, SessionError> {
+    Ok(NewInode { uid: top.uid, gid: top.gid, ..home.new_folder(share).await? })
 }
 
 async fn begin(home: &Tree, dir: Ino, share: &ShareInfo, linked: Vec<Ino>) -> Result<CopyPass, SessionError> {

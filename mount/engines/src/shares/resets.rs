@@ -5,7 +5,7 @@ use crate::remote::session::SessionError;
 use crate::remote::{LISTINGS_IN_FLIGHT, Tree};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kfs_sys::text::quoted;
+use kfs_base::escape::quoted;
 use proto::Name;
 use proto::message::{Member, Refusal, Role, ShareInfo, UserKey, UserName};
 use std::collections::{BTreeMap, BTreeSet};

@@ -16,9 +16,6 @@ use std::collections::BTreeSet;
 const NAME_BYTES: u64 = 192;
 /// The history space for the new versions of the folder's parent and of the link.
 const FIXED_BYTES: u64 = 4096;
-/// Estimates for older servers: each inode's rows take this much, and extents add 1/`EXTENTS_PART` of the content.
-const INODE_BYTES: u64 = 512;
-const EXTENTS_PART: u64 = 256;
 
 /// The history space needed to remove a folder.
 pub struct HistoryCost {
@@ -33,11 +30,8 @@ impl HistoryCost {
         }
         let inodes = BTreeSet::from_iter(folder.nodes().map(|node| node.attr.ino).chain([folder.top.ino]));
         let pages = stream::iter(inodes).chunks(Preflight::MAX_INODES).map(|inodes| measure_inodes(home, inodes));
-        let pages: Vec<Option<u64>> = pages.buffer_unordered(LISTINGS_IN_FLIGHT).try_collect().await?;
-        let content = pages.into_iter().sum::<Option<u64>>().unwrap_or_else(|| {
-            let usage = folder.usage();
-            usage.bytes + usage.bytes / EXTENTS_PART + usage.inodes * INODE_BYTES
-        });
+        let pages: Vec<u64> = pages.buffer_unordered(LISTINGS_IN_FLIGHT).try_collect().await?;
+        let content: u64 = pages.into_iter().sum();
         let names: u64 = folder.nodes().map(|node| NAME_BYTES + node.name.as_bytes().len() as u64).sum();
         Ok(HistoryCost { bytes: Some(content + names + FIXED_BYTES) })
     }
@@ -48,7 +42,7 @@ impl HistoryCost {
         let usage = home.session.manage(HistoryRequest::Usage).await?;
         let limit = usage.limit_bytes.unwrap_or(u64::MAX);
         let mut used = usage.status.map_or(usage.bytes, |status| status.owner_bytes);
-        if used + needed > limit && usage.status.is_some() {
+        if used + needed > limit {
             used = used.saturating_sub(thinned_separately(home).await?);
         }
         if used + needed <= limit {
@@ -70,7 +64,7 @@ impl HistoryCost {
 /// Fails if copying this much would leave the server's disk so low that it thins history.
 pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
     let call = Preflight::Measure { inodes: Vec::new(), from: 0 };
-    if let Some(PreflightResponse::Cost(cost)) = home.preflight(call).await?
+    if let PreflightResponse::Cost(cost) = home.preflight(call).await?
         && let Some(spare) = cost.spare_disk_bytes
     {
         ensure!(
@@ -84,18 +78,17 @@ pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// The bytes that deleting these inodes would add to history. `None` below machine version 4.
-async fn measure_inodes(home: &Session, mut inodes: Vec<Ino>) -> Result<Option<u64>, SessionError> {
+/// The bytes that deleting these inodes would add to history.
+async fn measure_inodes(home: &Session, mut inodes: Vec<Ino>) -> Result<u64, SessionError> {
     let (mut bytes, mut next) = (0, Some((0, 0)));
     while let Some((index, from)) = next {
         inodes = inodes.get(index as usize..).ok_or_else(SessionError::wrong_reply)?.to_vec();
         match home.preflight(Preflight::Measure { inodes: inodes.clone(), from }).await? {
-            Some(PreflightResponse::Cost(cost)) => (bytes, next) = (bytes + cost.history_bytes, cost.next),
-            Some(_) => return Err(SessionError::wrong_reply()),
-            None => return Ok(None),
+            PreflightResponse::Cost(cost) => (bytes, next) = (bytes + cost.history_bytes, cost.next),
+            _ => return Err(SessionError::wrong_reply()),
         }
     }
-    Ok(Some(bytes))
+    Ok(bytes)
 }
 
 /// The bytes of history in received and unfinished shares, which do not make the user's own history expire.

@@ -4,7 +4,7 @@ use super::inventory::Inventory;
 use crate::remote::session::{Session, SessionError};
 use crate::report::Reporter;
 use anyhow::{Result, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Preflight, PreflightResponse};
 use std::collections::BTreeSet;
@@ -42,14 +42,12 @@ pub async fn wait(home: &Session, path: &Path, folder: &Inventory, reporter: &dy
     }
 }
 
-/// Asks the other sessions which files they have open for writing. Empty below machine version 4.
+/// Asks the other sessions which files they have open for writing.
 async fn open_files(home: &Session, dir: Ino) -> Result<BTreeSet<Ino>, SessionError> {
     let round = u64::from_le_bytes(proto::seal::random());
-    if home.preflight(Preflight::AskWriters { dir, round }).await?.is_none() {
-        return Ok(BTreeSet::new());
-    }
+    home.preflight(Preflight::AskWriters { dir, round }).await?;
     match home.preflight(Preflight::Writers).await? {
-        Some(PreflightResponse::Writers(files)) => Ok(files.into_iter().collect()),
+        PreflightResponse::Writers(files) => Ok(files.into_iter().collect()),
         _ => Err(SessionError::wrong_reply()),
     }
 }

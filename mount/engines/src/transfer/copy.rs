@@ -8,14 +8,13 @@ use super::target::{Sources, is_inside};
 use super::upload::{Inherit, Overwrite, Target, Uploader};
 use super::{Action, Options, Uploaders, published};
 use crate::remote::git_marker::{self, GIT_MARKER};
-use crate::remote::place::unfollowed_warning;
 use crate::remote::{
     Entry, Remote, RemoteError, Tree, Visited, means_directory, names, no_directory, path_of, pipeline, umask, walk,
 };
 use crate::report::{Reporter, Work};
 use anyhow::{Result, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::{AttrChange, FileKind};
 use proto::{Ino, Name, Time};
 use std::cell::RefCell;
@@ -74,7 +73,7 @@ impl<'a> Copier<'a> {
         };
         run.each(dirs.iter().filter(|(_, (.., mtime))| options.preserve && mtime.is_some()), set_mtime).await?;
         for client in self.uploaders.clients() {
-            client.sync(&client.patience()).await.map_err(RemoteError::call(to))?;
+            client.durability().sync(&client.patience()).await.map_err(RemoteError::call(to))?;
         }
         run.failures.finish()
     }
@@ -161,7 +160,7 @@ impl<'a> Copier<'a> {
         // As in `cp`, the content of `DIR/.` goes into the target.
         let has_name = |source: &Source| !source.path.as_os_str().as_encoded_bytes().ends_with(b"/.");
         let named = sources.iter().map(|source| if has_name(source) { &source.path } else { Path::new(".") });
-        self.run.note_targets(&Vec::from_iter(named), kind, to.as_ref(), inside)?;
+        self.run.check_targets(&Vec::from_iter(named), kind, to.as_ref(), inside)?;
         let mut tops = Vec::new();
         for source in sources {
             let keeps_name = inside && has_name(&source);
@@ -285,11 +284,7 @@ impl<'a> Copier<'a> {
             },
         };
         let copied = if source.attr.kind == FileKind::Symlink {
-            let link = source.tree.readlink(source.attr.ino).await?;
-            if let Some(warning) = unfollowed_warning(&link).filter(|_| source.tree.is_past()) {
-                self.run.reporter.notice(warning);
-            }
-            uploader.symlink(&target, &link).await
+            uploader.symlink(&target, &source.tree.readlink(source.attr.ino).await?).await
         } else {
             uploader.copy(source, &target, bar).await
         };

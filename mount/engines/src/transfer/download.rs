@@ -1,14 +1,14 @@
 //! Downloads the extents of a remote file that are not available locally.
 
-use super::extents::{end_of, extent_id, find_data, holds, read_extent};
+use super::extents::{end_of, extent_id, find_data, read_extent};
 use super::flow::Allowance;
 use super::partial::Partial;
 use crate::remote::{RemoteError, Tree};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
+use kfs_base::escape::shown;
 use kfs_client::content::MAX_WINDOW;
-use kfs_sys::text::shown;
 use proto::log::Topic;
 use proto::message::{Attr, FileKind, StoredExtent};
 use proto::{Ino, Time};
@@ -95,7 +95,9 @@ impl Download<'_> {
         };
         let is_equal = |extent: &StoredExtent| {
             visit(extent);
-            Ok(client.zip(read_extent(local, extent)).is_some_and(|(client, plain)| holds(client, extent, &plain)))
+            Ok(client
+                .zip(read_extent(local, extent))
+                .is_some_and(|(client, plain)| client.content().holds(extent, &plain)))
         };
         match self.read(0..u64::MAX, is_equal, data, hole).await {
             Err(error) if error.is::<Differs>() => Ok(None),
@@ -123,7 +125,7 @@ impl Download<'_> {
         let mut end = wanted.start;
         let mut reader = tree.session.reader(2..=MAX_WINDOW);
         // New connections would idle for a second while the reader's window grows to two chunks for each.
-        let least_window = || tree.session.client().map_or(0, |client| 2 * client.download_connections());
+        let least_window = || tree.session.client().map_or(0, |client| 2 * client.content().download_connections());
         let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
         loop {
             let mut page = tree.extents(path, ino, end).await?;

@@ -6,7 +6,7 @@
 
 use anyhow::{Result, ensure};
 use globset::{GlobBuilder, GlobSet};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};

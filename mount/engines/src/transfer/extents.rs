@@ -1,7 +1,6 @@
 //! Compares local bytes with the extents and holes of a remote file, without downloading them.
 
 use super::delta::Extent;
-use kfs_client::Client;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::StoredExtent;
 use rustix::fs::SeekFrom;
@@ -19,13 +18,6 @@ pub type ExtentId = serde_bytes::ByteArray<16>;
 
 pub fn extent_id(extent: &StoredExtent) -> ExtentId {
     Extent::from(extent).id()
-}
-
-/// Whether the extent certainly holds `plain`. One that covers only a part of its chunk never does.
-pub fn holds(client: &Client, extent: &StoredExtent, plain: &[u8]) -> bool {
-    let StoredExtent { len, chunk, chunk_from, key, .. } = extent;
-    (*chunk_from, *len as usize) == (0, plain.len())
-        && client.keys().unwrap(&chunk.hash, key).is_ok_and(|key| proto::chunk::has_content(&key, &chunk.hash, plain))
 }
 
 /// The bytes that a local file has at the extent's place.

@@ -1,7 +1,7 @@
 //! The paths of `--files-from`, which narrow the walk of one source directory.
 
 use anyhow::{Result, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -18,12 +18,13 @@ pub struct FileList {
 
 impl FileList {
     /// As in rsync, a leading `/` means the source too.
-    pub fn parse(text: &[u8], ends_with_nul: bool, is_recursive: bool) -> Result<FileList> {
+    pub fn parse(list: &[u8], ends_with_nul: bool, is_recursive: bool) -> Result<FileList> {
+        // File names need not be text, so a list that is not keeps its bytes.
+        let raw = list.strip_prefix("\u{feff}".as_bytes()).filter(|_| !ends_with_nul).unwrap_or(list);
+        let decoded = kfs_base::text::decode(list).ok().filter(|_| !ends_with_nul);
+        let text = decoded.as_ref().map_or(raw, |text| text.as_bytes());
         ensure!(ends_with_nul || !text.contains(&0), "it contains NUL bytes; add -0, or save it as UTF-8");
-        let (text, ends): (_, &[u8]) = match ends_with_nul {
-            true => (text, b"\0"),
-            false => (text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text), b"\r\n"),
-        };
+        let ends: &[u8] = if ends_with_nul { b"\0" } else { b"\r\n" };
         let (mut listed, mut unseen) = (BTreeSet::new(), BTreeSet::new());
         for line in text.split(|byte| ends.contains(byte)).filter(|line| !line.is_empty()) {
             // A comment of rsync and rclone, unless a file has that name.
@@ -78,6 +79,11 @@ mod tests {
         }
         let list = FileList::parse(b"# see /../docs\n; old\n#draft#", false, false).unwrap();
         assert!(list.visit("#draft#".as_ref(), false, false) && list.take_unseen().is_empty());
+        for (list, name) in
+            [(&b"\xff\xfea\0\r\0\n\0"[..], &b"a"[..]), (b"a\xe4\n", b"a\xe4"), (b"\xef\xbb\xbfa\nb\xe4\n", b"a")]
+        {
+            assert!(FileList::parse(list, false, false).unwrap().visit(OsStr::from_bytes(name).as_ref(), false, false));
+        }
         assert!(FileList::parse(b"a\nb\0", true, false).unwrap().visit("a\nb".as_ref(), false, false));
         assert!(FileList::parse(b"a\0", false, false).is_err() && FileList::parse(b"a/../b", false, false).is_err());
     }

@@ -79,7 +79,7 @@ impl Allowance<'_> {
     pub(super) fn announce(&self, client: &Client, topic: Topic, bytes: usize) {
         let before = self.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if (before..before + bytes as u64).contains(&(CHUNK_BYTES as u64)) && self.flow.all.rate().is_none() {
-            client.prepare_transfer(topic, self.size);
+            client.content().prepare_transfer(topic, self.size);
         }
     }
 

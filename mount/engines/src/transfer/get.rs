@@ -11,14 +11,13 @@ use super::stream::{Stream, followed, write_entry};
 use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
 use super::{Action, Options, ResumeKey, TargetMode, dir_of, is_large, mtime_of, with_path};
-use crate::remote::place::{may_link_to_share, unfollowed_warning};
 use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, means_directory, umask, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_base::print::PrintError;
 use proto::message::{Attr, FileKind, StoredExtent};
-use proto::print::PrintError;
 use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
 use std::cell::RefCell;
@@ -107,7 +106,7 @@ pub async fn get(
             inside = options.target == TargetMode::Auto;
         }
     }
-    run.note_targets(sources, kind, to, inside)?;
+    run.check_targets(sources, kind, to, inside)?;
     // Only a symlink that the user names is followed: one from an earlier download could lead anywhere.
     let to = &if to.is_dir() || !options.recursive { followed(to) } else { to.to_owned() };
     let mut get = Get::new(&run);
@@ -276,12 +275,13 @@ impl<'a> Get<'a> {
             options.skip(attr.size, bar);
             return Ok(None);
         }
-        let link = if attr.kind == FileKind::Symlink { Some(self.read_link(&source.entry).await?) } else { None };
+        let link = if attr.kind == FileKind::Symlink { Some(tree.readlink(attr.ino).await?) } else { None };
+        let link = link.as_deref().map(OsStr::from_bytes);
         let allowance = &self.flow.admit(attr.size).await;
         let download = Download { tree, path, ino: attr.ino, allowance, progress: bar };
         let is_equal = match &link {
             _ if !options.update || found.is_none() || if_newer == IfNewer::Replace => false,
-            Some(link) => fs::read_link(target).is_ok_and(|old| old.as_os_str() == link),
+            Some(link) => fs::read_link(target).is_ok_and(|old| old.as_os_str() == *link),
             None => match existing.and_then(|_| fs::File::open(target).ok()) {
                 Some(local) => download.equals(attr, &local).await?,
                 None => false,
@@ -310,17 +310,6 @@ impl<'a> Get<'a> {
         }
         set_mode(self.run, target, mode);
         Ok(None)
-    }
-
-    async fn read_link(&self, Entry { tree, attr, .. }: &Entry) -> Result<OsString> {
-        let link = tree.readlink(attr.ino).await?;
-        if tree.is_past()
-            && may_link_to_share(attr)
-            && let Some(warning) = unfollowed_warning(&link)
-        {
-            self.run.reporter.notice(warning);
-        }
-        Ok(OsStr::from_bytes(&link).to_owned())
     }
 
     async fn download(&self, download: &Download<'_>, target: &Path, attr: &Attr, replaces: bool) -> Result<()> {

@@ -1,19 +1,17 @@
 //! `--delete`: removes from a transfer's target directories what their sources lack.
 //!
 //! It runs after the files are copied, and only if no path has failed, except by vanishing. It follows no symlink and
-//! enters no share, mount or synced folder by itself. A path that the filter omits stays, and so do the directories
-//! that lead to it.
+//! enters no mount or synced folder by itself. A path that the filter omits stays, and so do the directories that lead
+//! to it.
 
 use super::mass_deletion::is_mass_deletion;
 use super::own_files::STATE_DIR;
 use super::run::{Run, Scope};
-use super::{Action, Filter, dir_of, mtime_of};
-use crate::remote::place::{linked_path, may_link_to_share};
-use crate::remote::{RESTORE_PREFIX, RemoteError, Tree, Visited, is_moved, is_temporary, pipeline, walk};
+use super::{Action, dir_of, mtime_of};
+use crate::remote::{Child, RESTORE_PREFIX, RemoteError, Tree, Visited, gather, is_moved, is_temporary};
 use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
-use proto::message::{Attr, Delete, FileKind, Op};
+use kfs_base::escape::shown;
 use proto::{Ino, Name, Time};
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -53,13 +51,8 @@ struct Dir {
 /// An entry of a [`Dir`].
 enum Stored {
     Local(Box<Metadata>),
-    /// `share` is the escaped path of the share that it links to.
-    Remote {
-        tree: Box<Tree>,
-        attr: Box<Attr>,
-        delete: Delete,
-        share: Option<String>,
-    },
+    /// With its directory and name.
+    Remote(Box<Child>, (Ino, Name)),
 }
 
 impl Mirror {
@@ -109,16 +102,12 @@ impl Mirror {
             let visited = run.failures.check(self.visit(&dir, run).await)?;
             anyhow::Ok(visited.unwrap_or_else(|| Visited::leaf(Some(vec![(dir.target, None)]))))
         };
-        let add = |found: Vec<(PathBuf, Option<Stored>)>| {
-            for (target, extra) in found {
-                match extra {
-                    Some(extra) => drop(extras.insert(target, extra)),
-                    None => spared.extend(target.ancestors().map(Path::to_owned)),
-                }
+        for (target, extra) in gather(dirs, &ProgressBar::hidden(), visit).await?.into_iter().flatten() {
+            match extra {
+                Some(extra) => drop(extras.insert(target, extra)),
+                None => spared.extend(target.ancestors().map(Path::to_owned)),
             }
-            Ok(())
-        };
-        walk(dirs, &ProgressBar::hidden(), visit, add).await?;
+        }
         extras.retain(|target, _| !spared.contains(target));
         if run.failures.check(self.confirm(&extras, run).await)?.is_none() {
             return Ok(());
@@ -149,15 +138,10 @@ impl Mirror {
         // The sources of displaced targets are copied later.
         let new = new + self.displaced.borrow().len() as u64;
         let total = files + remaining;
-        let mut losses = Vec::new();
         let is_wrong_source = remaining == 0 && files > 0 && 2 * new <= files;
         // A new file makes up for a deleted one, so that renames and builds with new names need no consent.
-        if is_wrong_source || is_mass_deletion(files.saturating_sub(new), total) {
-            losses.push(format!("{files} of the target's {total} files"));
-        }
-        losses.extend(extras.values().filter_map(Stored::share).map(|share| format!("the link to the share {share}")));
-        if !losses.is_empty() && !options.dry_run {
-            let effect = format!("--delete removes {}", losses.join(", and "));
+        if (is_wrong_source || is_mass_deletion(files.saturating_sub(new), total)) && !options.dry_run {
+            let effect = format!("--delete removes {files} of the target's {total} files");
             let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
             run.reporter.confirm(effect, remedy).await.context("nothing was deleted")?;
         }
@@ -211,18 +195,9 @@ impl Mirror {
             if self.kept.borrow().contains(&target) {
                 continue;
             }
-            let (is_protected, remote) = match &stored {
-                Stored::Local(meta) => (respelled.contains(&meta.ino()) || dir.scope.is_own_file(&target, meta), None),
-                Stored::Remote { tree, attr, .. } => {
-                    // A link to a share stands for a directory, in which the filter may omit files.
-                    let is_excluded_share = stored.share().is_some()
-                        && (run.options.excludes(&dir.scope.top, &source, true)
-                            || run.options.filter.is_some_and(Filter::picks_files));
-                    (
-                        is_excluded_share || self.sources.borrow().contains(&attr.ino),
-                        Some((Tree::clone(tree), attr.ino)),
-                    )
-                }
+            let is_protected = match &stored {
+                Stored::Local(meta) => respelled.contains(&meta.ino()) || dir.scope.is_own_file(&target, meta),
+                Stored::Remote(child, _) => self.sources.borrow().contains(&child.closed_attr().ino),
             };
             let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
             let (size, mtime) = stored.size_and_mtime();
@@ -235,6 +210,11 @@ impl Mirror {
             foreign.inspect(|kind| run.reporter.notice(format!("not deleting {}: it is {kind}", shown(&target))));
             let stays = stays || foreign.is_some();
             if !stays && stored.is_dir() {
+                let remote = match &stored {
+                    Stored::Local(_) => None,
+                    Stored::Remote(child, _) => Some(Child::clone(child).open().await?),
+                };
+                let remote = remote.map(|dir| (dir.tree, dir.attr.ino));
                 children.push(Dir { scope: Rc::clone(&dir.scope), source, target: target.clone(), remote });
             }
             found.push((target, (!stays).then_some(stored)));
@@ -258,14 +238,12 @@ impl Dir {
             let stored = |entry: fs::DirEntry| Ok((entry.file_name(), Stored::Local(Box::new(entry.metadata()?))));
             return fs::read_dir(&self.target)?.map(|entry| stored(entry?)).collect();
         };
-        let stored = async |(name, attr): (Name, Attr)| {
-            let share = if may_link_to_share(&attr) { linked_path(&tree.readlink(attr.ino).await?) } else { None };
-            let (dir, file_name) = (*dir, OsStr::from_bytes(name.as_bytes()).to_owned());
-            let delete =
-                if attr.kind == FileKind::Dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-            Ok((file_name, Stored::Remote { tree: Box::new(tree.clone()), attr: Box::new(attr), delete, share }))
+        let mut entries = Vec::new();
+        tree.scan(*dir, |entry| entries.push(entry)).await?;
+        let stored = |(name, child): (Name, Child)| {
+            (OsStr::from_bytes(name.as_bytes()).to_owned(), Stored::Remote(Box::new(child), (*dir, name)))
         };
-        pipeline(tree.entries(*dir).await?.into_iter().map(&stored)).await
+        Ok(tree.classify(self.target.as_os_str(), entries).await?.into_iter().map(stored).collect())
     }
 }
 
@@ -273,19 +251,15 @@ impl Stored {
     fn is_dir(&self) -> bool {
         match self {
             Stored::Local(meta) => meta.is_dir(),
-            Stored::Remote { delete, .. } => matches!(delete, Delete::Rmdir { .. }),
+            Stored::Remote(child, _) => child.is_dir(),
         }
     }
 
     fn size_and_mtime(&self) -> (u64, Time) {
         match self {
             Stored::Local(meta) => (meta.len(), mtime_of(meta)),
-            Stored::Remote { attr, .. } => (attr.size, attr.mtime),
+            Stored::Remote(child, _) => (child.listed.attr.size, child.listed.attr.mtime),
         }
-    }
-
-    fn share(&self) -> Option<&str> {
-        if let Stored::Remote { share, .. } = self { share.as_deref() } else { None }
     }
 
     /// Says what a local directory is, if deletions in it would reach a tree that the command does not name.
@@ -296,17 +270,17 @@ impl Stored {
                 Some("another filesystem")
             }
             Stored::Local(_) => path.join(STATE_DIR).is_dir().then_some("a synced folder"),
-            Stored::Remote { .. } => None,
+            Stored::Remote(..) => None,
         }
     }
 
     async fn remove(&self, path: &Path) -> Result<()> {
-        let Stored::Remote { tree, delete, .. } = self else {
+        let Stored::Remote(child, place) = self else {
             let removed = if self.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) };
             return removed.with_context(|| format!("cannot delete {}", shown(path)));
         };
-        match tree.call(path.as_os_str(), Op::Delete(delete.clone())).await {
-            Ok(_) | Err(RemoteError::NotFound { .. }) => Ok(()),
+        match child.remove(place.clone()).await {
+            Ok(()) | Err(RemoteError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

@@ -4,8 +4,8 @@
 //! their path, which also covers those that do not exist yet, and by identity, which covers hard links and renames.
 //! Secrets are also recognised by content, which covers copies.
 
-use kfs_sys::text::shown;
-use proto::mutex::lock;
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -181,7 +181,7 @@ pub fn is_saved_credential(path: &Path) -> bool {
 
 /// Whether the content begins like an invitation, a recovery key, a cluster key or a credential.
 pub fn has_secret_format(content: impl Read) -> bool {
-    let Ok(start) = proto::text::read(content.take(MAX_TITLE_OFFSET), MAX_TITLE_OFFSET) else { return false };
+    let Ok(start) = kfs_base::text::read(content.take(MAX_TITLE_OFFSET), MAX_TITLE_OFFSET) else { return false };
     let first = start.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     first.is_some_and(|line| SECRET_TITLES.iter().any(|title| line.starts_with(title)))
 }

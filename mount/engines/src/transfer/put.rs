@@ -21,8 +21,8 @@ use anyhow::{Context, Result, ensure};
 use blocks::Blocks;
 use durability::Durability;
 use indicatif::ProgressBar;
-use kfs_client::Client;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_client::{Client, LossMark};
 use listing::Entry;
 use moving::Mover;
 use proto::chunk::CHUNK_BYTES;
@@ -49,7 +49,7 @@ struct Command<'a> {
     mover: Option<Mover>,
     /// The target directories, which get their times last.
     dirs: RefCell<Vec<(Uploader, Ino, Entry)>>,
-    /// Directories whose targets are links to shares.
+    /// Directories whose targets are the roots of shares.
     shared: RefCell<Vec<Entry>>,
     /// Entries whose targets `--delete` has to remove first.
     displaced: RefCell<Vec<Entry>>,
@@ -128,7 +128,7 @@ pub async fn put(
     let mut inside = is_inside(to, found.as_ref().map(|_| dir.is_some()), kind, command.run.options)?;
     let has_names = entries.iter().all(|entry| entry.stream.is_none_or(|stream| stream == Stream::Special));
     ensure!(!inside || has_names, "{}: specify a target file name", shown(to));
-    command.run.note_targets(sources, kind, to.as_ref(), inside)?;
+    command.run.check_targets(sources, kind, to.as_ref(), inside)?;
 
     let mut put = Put::new(&command, remote);
     if found.is_none() && kind == Sources::Dir && !inside && !options.dry_run {
@@ -149,8 +149,8 @@ pub async fn put(
     Box::pin(command.finish(home, &sources[0], to)).await?;
     if unfinished.exists() && !options.dry_run {
         // The logout would wait for this, and the command can still be interrupted or fail until then.
-        remote.client.wait_until_durable().await;
-        if remote.client.lost_changes() == 0 {
+        remote.client.durability().wait_until_durable().await;
+        if remote.client.durability().check(LossMark::LOGIN).is_ok() {
             unfinished.end();
         }
     }
@@ -196,7 +196,7 @@ impl<'a> Command<'a> {
         };
         run.each(self.dirs.take(), set_mtime).await?;
         for client in self.uploaders.clients() {
-            client.sync(&client.patience()).await.map_err(RemoteError::call(to))?;
+            client.durability().sync(&client.patience()).await.map_err(RemoteError::call(to))?;
         }
         self.mover.iter().for_each(|mover| mover.finish(run));
         run.failures.finish()
@@ -204,15 +204,7 @@ impl<'a> Command<'a> {
 
     async fn upload_shared(&self, home: &Remote) -> Result<()> {
         for entry in self.shared.take() {
-            let upload = async {
-                let share = home.enter(&entry.target).await?;
-                ensure!(
-                    share.root != home.root,
-                    "{} links to a share that is gone; remove the link",
-                    shown(&entry.target)
-                );
-                self.upload_alone(&share, entry).await
-            };
+            let upload = async { self.upload_alone(&home.enter(&entry.target).await?, entry).await };
             self.run.failures.check(upload.await)?;
         }
         Ok(())
@@ -475,6 +467,7 @@ impl<'a> Put<'a> {
         Ok(self.options.carried_mode(old.mode, source.mode()?, is_top_dir))
     }
 
+    /// A shared folder is returned as a directory with the inode number of its share's root.
     async fn existing(&self, place: &(Ino, Name), file: &Entry) -> Result<Option<Attr>> {
         if file.is_new { Ok(None) } else { self.lookup(&file.target, place.clone()).await }
     }
@@ -482,7 +475,13 @@ impl<'a> Put<'a> {
     async fn lookup(&self, path: &OsStr, (dir, name): (Ino, Name)) -> Result<Option<Attr>> {
         match self.remote.entry(path, Op::View(View::Lookup { dir, name })).await {
             Err(RemoteError::NotFound { .. }) => Ok(None),
-            found => Ok(Some(found?)),
+            found => {
+                let attr = found?;
+                Ok(Some(match self.remote.folder_of(path, &attr).await? {
+                    Some(share) => Attr { ino: Ino::root(share), kind: FileKind::Dir, ..attr },
+                    None => attr,
+                }))
+            }
         }
     }
 }

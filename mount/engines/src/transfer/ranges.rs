@@ -8,10 +8,10 @@ use super::flow::Flow;
 use crate::remote::session::SessionError;
 use crate::remote::{Entry, ExtentPage, RemoteError};
 use anyhow::{Result, ensure};
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
 use kfs_client::content::MAX_WINDOW;
-use kfs_sys::text::shown;
 use proto::chunk::CHUNK_BYTES;
-use proto::mutex::lock;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -52,7 +52,8 @@ impl PinnedFile {
             let overlapping = page.extents.iter().filter(|it| it.offset < wanted.end && end_of(it) > wanted.start);
             let extents = &Vec::from_iter(overlapping.cloned());
             let reader = tree.session.reader(MAX_WINDOW..=MAX_WINDOW);
-            let reader = reader.within(wanted.clone(), attr.ino.0, tree.session.client().cloned());
+            let reader =
+                reader.within(wanted.clone(), attr.ino.0, tree.session.client().map(|client| client.content().clone()));
             let deliver = |start: u64, content: &[u8]| {
                 fill_hole(std::mem::replace(&mut offset, start + content.len() as u64)..start, &mut sink)?;
                 sink(content)

@@ -3,8 +3,8 @@
 //! The files keep their inodes, times and versions.
 
 use super::delta::is_eligible;
-use crate::remote::session::{SessionError, ShareCall, ShareOutput, referenced_prefix};
-use crate::remote::{RemoteError, Tree, Visited, child, walk};
+use crate::remote::session::{Output, SessionError, ShareCall, referenced_prefix};
+use crate::remote::{RemoteError, Tree, Visited, child, gather};
 use crate::report::{Reporter, Work};
 use anyhow::{Result, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -20,15 +20,15 @@ const FILES_IN_FLIGHT: usize = 32;
 const CHUNKS_IN_FLIGHT: usize = 8;
 const MAX_PASSES: usize = 4;
 
-/// Scrubs one namespace. Returns whether it has rewritten a chunk, which history keeps if any mark shows it.
-pub async fn scrub(tree: &Tree, reporter: &dyn Reporter) -> Result<bool> {
+/// Rechunks one namespace. Returns whether it has rewritten a chunk, which history keeps if any mark shows it.
+pub async fn rechunk(tree: &Tree, reporter: &dyn Reporter) -> Result<bool> {
     let (slots, mut done, mut has_rewritten) = (&Semaphore::new(CHUNKS_IN_FLIGHT), BTreeSet::new(), false);
     for _ in 0..MAX_PASSES {
         let all = list_files(tree, OsString::new(), reporter).await?;
         let files = &BTreeSet::from_iter(all.into_keys()) - &done;
         let progress = reporter.progress(Work::Entries("checking current files"));
         progress.set_length(files.len() as u64);
-        let jobs = stream::iter(&files).map(|&ino| async move { (ino, scrub_file(tree, ino, slots).await) });
+        let jobs = stream::iter(&files).map(|&ino| async move { (ino, rechunk_file(tree, ino, slots).await) });
         let mut results = jobs.buffer_unordered(FILES_IN_FLIGHT);
         while let Some((ino, result)) = results.next().await {
             progress.inc(1);
@@ -120,16 +120,11 @@ async fn list_files(
             Err(error) => Err(error),
         }
     };
-    let mut all = BTreeMap::new();
-    let add = |files: Vec<(Ino, OsString)>| {
-        all.extend(files);
-        Ok(())
-    };
-    walk(vec![(tree.root, root)], &reporter.progress(Work::Entries("listing")), visit, add).await?;
-    Ok(all)
+    let found = gather(vec![(tree.root, root)], &reporter.progress(Work::Entries("listing")), visit).await?;
+    Ok(found.into_iter().flatten().collect())
 }
 
-async fn scrub_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> {
+async fn rechunk_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> {
     let (mut next, mut has_rewritten) = (Some(0), false);
     while let Some(from) = next {
         let page = &tree.extents(OsStr::new("(file)"), ino, from).await?;
@@ -141,8 +136,8 @@ async fn scrub_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> {
         let rewrite = |extents: Vec<StoredExtent>| async move {
             let _slot = slots.acquire().await?;
             let inline = extents[0].inline.and_then(|(from, len)| part(&page.payload, from, len));
-            let output = tree.session.sharing(ShareCall::Scrub { ino, extents, inline }).await?;
-            anyhow::Ok(matches!(output, ShareOutput::Scrubbed { is_rewritten: true }))
+            let output = tree.session.sharing(ShareCall::Rechunk { ino, extents, inline }).await?;
+            anyhow::Ok(matches!(output, Output::Rechunked { is_rewritten: true }))
         };
         let mut results = stream::iter(chunks.into_values()).map(rewrite).buffer_unordered(CHUNKS_IN_FLIGHT);
         while let Some(is_rewritten) = results.try_next().await? {

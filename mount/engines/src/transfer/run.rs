@@ -10,7 +10,7 @@ use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, mean
 use crate::report::{Failures, Reporter, Vanished};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use futures_util::StreamExt;
-use kfs_sys::text::{printable, shown};
+use kfs_base::escape::{printable, shown};
 use proto::message::FileKind;
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
@@ -140,15 +140,12 @@ impl<'a> Run<'a> {
         entry.is_dir() || self.options.picks(top, path, entry.attr.size, entry.attr.mtime)
     }
 
-    /// Notes where the command's sources go. `is_inside` is the result of the rule for targets. Fails if a mirror may
+    /// Checks where the command's sources go. `is_inside` is the result of the rule for targets. Fails if a mirror may
     /// mean another target.
-    pub fn note_targets(&self, sources: &[impl AsRef<Path>], kind: Sources, to: &Path, is_inside: bool) -> Result<()> {
-        let Options { delete, update, target, totals, .. } = self.options;
+    pub fn check_targets(&self, sources: &[impl AsRef<Path>], kind: Sources, to: &Path, is_inside: bool) -> Result<()> {
+        let Options { delete, update, target, .. } = self.options;
         let target_of =
             |source: &Path| source.file_name().filter(|_| is_inside).map_or(to.into(), |name| to.join(name));
-        if let Some(totals) = totals {
-            totals.targets.borrow_mut().extend(sources.iter().map(|source| target_of(source.as_ref())));
-        }
         if let Some(filter) = self.options.filter.filter(|_| delete) {
             let root = |path: &Path| Root::local(path, true, sources.len());
             let roots = Vec::from_iter(sources.iter().map(|source| root(source.as_ref())));
@@ -237,7 +234,7 @@ impl<'a> Run<'a> {
         self.reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(source)));
     }
 
-    /// [`Mirror::displace`] for a remote source. A link to a share that cannot be entered does not displace its copy.
+    /// [`Mirror::displace`] for a remote source. A link to a share does not displace the copy of that share's files.
     pub async fn displace(&self, Source { entry, .. }: &Source, target: &Path) -> Result<bool> {
         let is_share = may_link_to_share(&entry.attr) && is_link_target(&entry.tree.readlink(entry.attr.ino).await?);
         Ok(!is_share && self.mirror.displace(target))

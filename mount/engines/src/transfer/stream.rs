@@ -3,12 +3,12 @@
 use super::download::Download;
 use super::flow::{Flow, Rate};
 use super::{STANDARD, dir_of, with_path};
-use crate::remote::{Entry, MAX_LINKS, Tree};
+use crate::remote::{Entry, MAX_LINKS};
 use anyhow::{Result, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_base::print::PrintError;
 use proto::message::{FileKind, StoredExtent};
-use proto::print::PrintError;
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -100,10 +100,6 @@ pub(super) fn followed(path: &Path) -> PathBuf {
 fn links(path: &Path) -> impl Iterator<Item = PathBuf> {
     std::iter::successors(Some(path.to_owned()), |link| Some(dir_of(link).join(fs::read_link(link).ok()?)))
         .take(MAX_LINKS)
-}
-
-pub async fn write_content(tree: &Tree, source: &OsStr, bwlimit: Rate, output: impl Write) -> Result<()> {
-    write_entry(&tree.open(source).await?, bwlimit, output).await
 }
 
 pub async fn write_entry(file: &Entry, bwlimit: Rate, output: impl Write) -> Result<()> {

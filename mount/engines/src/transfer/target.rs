@@ -3,7 +3,7 @@
 use super::Options;
 use crate::remote::{Advised, means_directory, no_directory};
 use anyhow::{Result, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::ffi::OsStr;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use super::target::Sources;
 use super::{Options, ResumeKey, TargetMode};
 use crate::report::Reporter;
 use anyhow::Result;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};

@@ -18,15 +18,16 @@ use super::attributes::outlives_content;
 use super::delta::{Index, Planner, is_eligible};
 use super::extents::{ExtentId, is_zero};
 use super::flow::{Allowance, Flow, Rate};
+use crate::remote::new_inode;
 use crate::remote::session::{Session, SessionError};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_client::Client;
-use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Outcome, Refusal, Upload, View, XattrHow};
+use kfs_client::reply::Xattrs;
+use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Refusal, Upload, View, XattrHow};
 use proto::{Ino, Name, Time};
 use quota::QuotaCheck;
-use requests::{Requests, new_inode};
-use small::SmallFiles;
+use requests::Requests;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
@@ -40,7 +41,6 @@ const PRIVATE_MODE: u32 = 0o600;
 pub struct Uploader {
     requests: Requests,
     quota: Arc<QuotaCheck>,
-    small: Arc<SmallFiles>,
     index: Index,
     pub temporaries: Arc<Temporaries>,
 }
@@ -139,7 +139,6 @@ impl Uploader {
             temporaries: Temporaries::new(requests.clone(), tag),
             requests,
             quota: Arc::default(),
-            small: Arc::default(),
             index: Index::of_user(),
         }
     }
@@ -160,7 +159,7 @@ impl Uploader {
         progress: &ProgressBar,
     ) -> Result<Uploaded> {
         let mut peeked = Vec::new();
-        if key.is_none() && self.small.accepts(target) {
+        if key.is_none() && small::accepts(target) {
             match next().await? {
                 None => return Ok(Uploaded::Buffered(Vec::new())),
                 Some(Block::Data(plain)) if plain.len() <= small::MAX_BYTES => {
@@ -185,7 +184,7 @@ impl Uploader {
         let file = match uploaded {
             Uploaded::Stored(file) => *file,
             Uploaded::Buffered(plain) => {
-                if let Some(attr) = self.small.create(&self.client, target, &plain).await? {
+                if let Some(attr) = small::create(&self.client, target, &plain).await? {
                     return Ok(attr);
                 }
                 // `send` has paced and counted these bytes.
@@ -333,9 +332,7 @@ impl Uploader {
             model.set(&AttrChange { mode: Some(target.mode), ..AttrChange::default() }, file.ctime);
         }
         if model.has_xattrs {
-            let Outcome::Xattrs(xattrs) = self.view(View::Xattrs { ino: model.ino }).await? else {
-                return Err(SessionError::wrong_reply());
-            };
+            let xattrs: Xattrs = self.view(View::Xattrs { ino: model.ino }).await?;
             for (name, value) in xattrs.into_iter().filter(|(name, _)| outlives_content(name)) {
                 self.change(Upload::SetXattr { ino, name: name.into_vec(), value, how: XattrHow::Set }).await?;
             }

@@ -4,7 +4,7 @@ use super::{WatchError, feed_error, split};
 use crate::history::is_internal;
 use crate::remote::is_temporary;
 use bytes::Bytes;
-use kfs_client::Client;
+use kfs_client::{CallError, Client};
 use proto::message::{Change, ChangeKind, FeedRequest, FeedResponse, FileKind};
 use proto::{Ino, Name};
 
@@ -38,9 +38,9 @@ pub fn arrivals(change: &Change) -> Vec<(Arrival, Bytes)> {
 
 /// Whether a mount is writing the file, so that its `Close` is still to come.
 pub async fn is_unclosed(client: &Client, ino: Ino) -> Result<bool, WatchError> {
-    match client.query_feed(FeedRequest::Unclosed { ino }).await.map_err(|error| feed_error(error.into()))? {
-        Some(FeedResponse::Unclosed(writers)) => Ok(!writers.is_empty()),
-        _ => Err(WatchError::Unsupported),
+    match client.requests().query_feed(FeedRequest::Unclosed { ino }).await.map_err(feed_error)? {
+        FeedResponse::Unclosed(writers) => Ok(!writers.is_empty()),
+        _ => Err(feed_error(CallError::WrongAnswer { op: "feed" })),
     }
 }
 

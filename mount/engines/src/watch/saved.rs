@@ -4,9 +4,10 @@
 
 use crate::remote::{Remote, names};
 use anyhow::{Context, Result, bail};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use proto::message::FeedCursor;
-use proto::small_file::{self, Survives};
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::ErrorKind;
@@ -43,7 +44,7 @@ impl SavedCursor {
 
     /// `None` only if no cursor was ever saved.
     pub fn read(&self) -> Result<Option<FeedCursor>> {
-        let text = match proto::text::read_file(&self.file, MAX_FILE_BYTES) {
+        let text = match kfs_base::text::read_file(&self.file, MAX_FILE_BYTES) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read.with_context(|| format!("cannot read the saved cursor {}", shown(&self.file)))?,
         };

@@ -6,7 +6,7 @@ use kfs_engines::history::purge::Purge;
 use kfs_engines::report::Silent;
 use kfs_engines::shares::members;
 use kfs_engines::transfer;
-use kfs_engines::transfer::scrub::{copies_with_hidden_bytes, scrub};
+use kfs_engines::transfer::rechunk::{copies_with_hidden_bytes, rechunk};
 use proto::message::{HistoryRequest, Op, Range, Upload};
 use std::ffi::OsStr;
 use std::fs;
@@ -115,7 +115,7 @@ fn a_bad_index_costs_only_a_full_upload() {
 }
 
 #[test]
-fn removed_bytes_survive_neither_a_scrub_nor_a_first_share() {
+fn removed_bytes_survive_neither_rechunking_nor_a_first_share() {
     Site::test(5, async |site, random| {
         let (remote, mut files) = (&site.remote, Vec::new());
         remote.mkdir(OsStr::new("/t"), false, 0o755).await?;
@@ -126,7 +126,7 @@ fn removed_bytes_survive_neither_a_scrub_nor_a_first_share() {
         let before = remote.resolve(OsStr::new("/middle")).await?;
         site.history_bytes().await?;
         remote.session.manage(HistoryRequest::Purge { before: None }).await?;
-        assert!(scrub(remote, &Silent).await? && !scrub(remote, &Silent).await?);
+        assert!(rechunk(remote, &Silent).await? && !rechunk(remote, &Silent).await?);
         assert_eq!(site.history_bytes().await?, 0);
         assert_eq!(remote.resolve(OsStr::new("/middle")).await?, before);
         for (path, content) in files {

@@ -98,7 +98,7 @@ fn a_share_is_as_private_as_the_directories_above_its_folder() {
             let share = remote.open(path).await?;
             assert_eq!(share.attr.mode, mode);
 
-            let source = Source { mark, original: Some(remote.rooted_at(path, attr.ino)?), attr };
+            let source = Source { original: Some(remote.rooted_at(path, attr.ino)?), ..Source::new(mark, attr) };
             let target = Target { live: &share.tree, leftovers: &Leftovers::default(), reporter: &Silent };
             restore::run(target, path, source, Mode::Exact).await?;
             assert_eq!(remote.open(path).await?.attr.mode, mode, "after restoring the unshared folder");

@@ -33,14 +33,13 @@ fn reading_and_restoring_wait_per_level() {
 
         write_files(near, b"new").await?;
         let (mut changed, mut planned) = (Vec::new(), Vec::new());
-        let (old, top) =
-            (far.at(mark), Pair { path: path.into(), before: Some(attr.clone()), after: Some(attr.clone()) });
-        let diff = compare::changes((&old, far), top, &Silent, |path, _, _| {
+        let top = Pair::open(&far.at(mark), far, path).await?;
+        let diff = compare::changes(top, &Silent, |path, _, _| {
             changed.push(path.to_owned());
             Ok(())
         });
         within(5, "diff", diff).await?;
-        let source = Source { mark, attr, original: None };
+        let source = Source::new(mark, attr);
         let plan = restore::plan(far, path, &source, Mode::Exact, &Silent, |_, path| {
             planned.push(path.to_owned());
             Ok(())

@@ -2,7 +2,7 @@
 //!
 //! A request gets any number of frames with the key `part`, and then one with `done` or `error`.
 
-use crate::library::Observer;
+use crate::Observer;
 use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
 use serde::de::DeserializeOwned;

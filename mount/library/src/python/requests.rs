@@ -1,8 +1,8 @@
 //! Translates Python's requests into calls of [`Kfs`], and their results into JSON.
 
 use super::channel::Channel;
-use crate::cli::author;
-use crate::library::{Error, File, Intent, Kfs, Metadata, Pair, Result, Watcher, Writer};
+use crate::{Error, File, Intent, Kfs, Metadata, Pair, Result, Watcher, Writer};
+use kfs_engines::history::author;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
 use proto::message::ChangeKind;
 use serde::Deserialize;
@@ -26,10 +26,8 @@ enum Request {
         path: RemotePath,
         at: At,
     },
-    ShareEntrances {
-        path: RemotePath,
-        recursive: bool,
-    },
+    /// The root's entry for `/Shared`, if it has one.
+    SharesEntry,
     /// What a copy of this local file may keep of its mode.
     LocalMode {
         path: RemotePath,
@@ -140,9 +138,9 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             let found = view(at).resolve(&path.0)?;
             return Ok(json!([describe(&found.path, &found.metadata), found.copy_mode]));
         }
-        (Request::ShareEntrances { path, recursive }, _) => {
-            let found = kfs.share_entrances(&path.0, recursive)?;
-            return Ok(Value::from_iter(found.iter().map(|it| json!([encode(&it.path), it.is_copy]))));
+        (Request::SharesEntry, _) => {
+            let entry = view(None).shares_entry("/".as_ref())?;
+            return Ok(Value::from_iter(entry.map(|it| describe(&Path::new("/").join(it.name), &it.metadata))));
         }
         (Request::LocalMode { path, mode }, _) => return Ok(local_mode(&path.0, mode)?.into()),
         (Request::Inherit { path }, _) => inherit(&path.0, &channel.receive_file()?)?,
@@ -173,9 +171,9 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 json!({ "id": version.id, "time": seconds(version.time), "info": info, "author": author::to_json(author) })
             })));
         }
-        (Request::Mkdir { path, mode }, _) => kfs.checking_shares(&path.0, || kfs.create_dir_with(&path.0, mode))?,
+        (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
         (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
-        (Request::Rename { path, to }, _) => kfs.checking_shares(&to.0, || kfs.rename(&path.0, &to.0))?,
+        (Request::Rename { path, to }, _) => kfs.rename(&path.0, &to.0)?,
         (Request::Remove { path, recursive: true }, _) => kfs.remove_all_until(&path.0, channel.cancelled())?,
         (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
         (Request::Open { path, at }, _) => {
@@ -219,11 +217,11 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
 /// Whether this process may act for Python on local files. Python can have changed its user, umask or root since the start.
 fn has_rights_of_python() -> bool {
     let rights = |pid: u32| {
-        let status = String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/status")).ok()?).into_owned();
-        let is_right =
-            |line: &&str| ["Umask", "Uid", "Gid", "Groups", "CapEff"].iter().any(|key| line.starts_with(key));
+        let status = kfs_sys::process::status(pid).ok()?;
+        let uids = [status.ruid, status.euid, status.suid, status.fuid];
+        let gids = [status.rgid, status.egid, status.sgid, status.fgid];
         let links = ["root", "ns/mnt"].map(|link| std::fs::read_link(format!("/proc/{pid}/{link}")).ok());
-        Some((String::from_iter(status.lines().filter(is_right)), links))
+        Some((status.umask, uids, gids, status.groups, status.capeff, links))
     };
     rights(std::process::id()).is_some_and(|own| rights(std::os::unix::process::parent_id()) == Some(own))
 }

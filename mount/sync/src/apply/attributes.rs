@@ -66,7 +66,7 @@ impl Executor<'_> {
         }
         let (namespace, mut change) = (self.remote.of(old.ino()), AttrChange { mtime, ..AttrChange::default() });
         if let Some(mode) = mode {
-            namespace.client.catch_up(View::Getattr { ino: old.ino() }).await?;
+            namespace.client.requests().catch_up(View::Getattr { ino: old.ino() }).await?;
             change.mode = Some(modes::changed(namespace.stat(path, old.ino()).await?.mode, old, mode));
         }
         namespace.uploader.set_attributes(old.ino(), change).await?;

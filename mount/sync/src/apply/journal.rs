@@ -93,7 +93,7 @@ impl Journal {
 /// The results of an interrupted batch that the base lacks.
 pub async fn recover(disk: &Disk, state: &mut State, remote: &Namespaces) -> Result<Vec<(RelPath, Update)>> {
     let Some((header, records)) = read(disk) else { return Ok(Vec::new()) };
-    let (meta, (_, epoch)) = (state.meta(), remote.top.client.feed_head().await?);
+    let (meta, (_, epoch)) = (state.meta(), remote.top.client.requests().feed_head().await?);
     let is_same_pair = (header.meta.root, header.meta.identity) == (meta.root, meta.identity);
     if !is_same_pair || header.boot.is_empty() || header.boot != boot_id() || header.epoch != Some(epoch) {
         return Ok(Vec::new());

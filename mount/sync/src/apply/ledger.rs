@@ -107,11 +107,12 @@ impl Ledger {
 
 /// Moves a horizon to the head of its feed, unless the server has lost changes.
 async fn advance(horizon: &mut Option<(FeedCursor, Epoch)>, client: &Client, has_updates: bool) -> Result<()> {
-    let (head, is_proven) = match client.feed(FeedRequest::Head { since: horizon.map(|(cursor, _)| cursor) }).await? {
-        FeedResponse::Head { cursor, epoch } => ((cursor, epoch), !has_updates),
-        FeedResponse::Expired => (client.feed_head().await?, false),
-        _ => bail!(RolledBack),
-    };
+    let (head, is_proven) =
+        match client.requests().feed(FeedRequest::Head { since: horizon.map(|(cursor, _)| cursor) }).await? {
+            FeedResponse::Head { cursor, epoch } => ((cursor, epoch), !has_updates),
+            FeedResponse::Expired => (client.requests().feed_head().await?, false),
+            _ => bail!(RolledBack),
+        };
     // No cursor vouches for these cases, but a server loses changes only between epochs.
     if !is_proven && horizon.is_some_and(|(_, epoch)| epoch != head.1) {
         bail!(RolledBack);

@@ -49,8 +49,8 @@ impl Executor<'_> {
     pub(super) async fn await_close(&self, item: &Item) -> Result<()> {
         let Some(now) = item.both().filter(|now| now.local.size > 0) else { return Ok(()) };
         let (ino, is_new) = (now.remote.ino(), !item.has_same_id(Side::Remote));
-        let response = self.remote.of(ino).client.query_feed(FeedRequest::Unclosed { ino }).await?;
-        if let Some(FeedResponse::Unclosed(writers)) = response {
+        let response = self.remote.of(ino).client.requests().query_feed(FeedRequest::Unclosed { ino }).await?;
+        if let FeedResponse::Unclosed(writers) = response {
             ensure!(!writers.iter().any(|file| must_wait(file, is_new)), Busy::Overwriting);
         }
         Ok(())

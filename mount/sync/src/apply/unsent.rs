@@ -15,7 +15,7 @@ impl Executor<'_> {
         if (is_gone || shrinks)
             && let Ok((dir, name)) = self.place(path)
         {
-            let found = self.remote.of(dir).client.catch_up(View::Lookup { dir, name }).await?;
+            let found = self.remote.of(dir).client.requests().catch_up(View::Lookup { dir, name }).await?;
             // A download notices a newer version by itself.
             ensure!(
                 shrinks || !matches!(found, Some(Outcome::Entry(attr)) if attr.kind == FileKind::File),

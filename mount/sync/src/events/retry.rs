@@ -176,7 +176,9 @@ fn is_race(error: &anyhow::Error) -> bool {
 
 fn explain(error: &anyhow::Error) -> String {
     let text = match (refusal(error), error.downcast_ref().map(io::Error::kind)) {
-        (Some(Refusal::QuotaExceeded), _) => "quota exceeded; delete files or ask for a larger quota (see `kfs df`)",
+        (Some(Refusal::QuotaExceeded), _) => {
+            "quota exceeded; delete files, or ask for a larger quota or share limit (see `kfs df`)"
+        }
         (Some(Refusal::NoSpace), _) => "the server's disk is full; delete files or tell the administrator",
         (Some(Refusal::NotPermitted), _) => "the remote directory is read-only; ask its owner for write access",
         // A scan precedes each attempt, so another client has replaced the entry in between every time.

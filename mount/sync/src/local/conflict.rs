@@ -14,7 +14,7 @@ const MAX_EXTENSION_BYTES: usize = 16;
 pub fn candidates<'a>(root: &Path, path: &'a RelPath, origin: &str) -> impl Iterator<Item = RelPath> + use<'a> {
     let exists = |path: &RelPath| root.join(path.as_path()).exists();
     let is_git = is_git_metadata(path, exists) || classify(path, exists).is_some();
-    let label = format!("{origin} {}", host::local_time().format("%Y-%m-%d %H%M%S"));
+    let label = format!("{origin} {}", host::local_time().strftime("%Y-%m-%d %H%M%S"));
     let labels = std::iter::once(label.clone()).chain((2..1000).map(move |number| format!("{label} {number}")));
     let dir = directory(root, path);
     labels.map(move |label| dir.join(&conflict_name(path.name(), &label, is_git)))

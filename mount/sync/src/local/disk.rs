@@ -10,11 +10,11 @@ use crate::model::{
     Busy, Fatal, Hash, LOCK_FILE, Node, RelPath, SAMPLED_BYTES, STAGING_DIR, STATE_DIR, Sketch, Stamp, hash,
 };
 use anyhow::{Result, ensure};
+use kfs_base::escape::shown;
 use kfs_engines::transfer::extents::skip_hole;
 use kfs_engines::transfer::own_files::Exclusions;
 use kfs_engines::transfer::read_chunk;
 use kfs_sys::mountinfo;
-use kfs_sys::text::shown;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::FileKind;
 use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with};
@@ -39,6 +39,7 @@ const NFS_MAGIC: u32 = 0x6969;
 const CIFS_MAGIC: u32 = 0xff534d42;
 const SMB2_MAGIC: u32 = 0xfe534d42;
 
+#[derive(Default)]
 pub struct Disk {
     pub root: PathBuf,
     pub trash: Trash,
@@ -66,17 +67,8 @@ impl Drop for Staged {
 
 impl Disk {
     pub fn new(root: &Path) -> Disk {
-        Disk {
-            root: root.to_owned(),
-            trash: Trash::new(&root.join(STATE_DIR)),
-            own_files: Exclusions::default(),
-            assumes_git_marker: false,
-            is_dry_run: false,
-            identity: identity(root),
-            staged: Cell::new(0),
-            displaced: RefCell::default(),
-            conflict_copies: RefCell::default(),
-        }
+        let trash = Trash::new(&root.join(STATE_DIR));
+        Disk { root: root.to_owned(), trash, identity: identity(root), ..Disk::default() }
     }
 
     pub fn check_root(&self) -> Result<()> {

@@ -105,7 +105,7 @@ fn mtime(path: &Path) -> Option<SystemTime> {
 
 pub fn repository(dot_git: PathBuf) -> PathBuf {
     // In a submodule or a further work tree, `.git` is a file that names the repository.
-    let link = disk::open(&dot_git).and_then(|link| proto::text::read(link, MAX_LINK_BYTES)).ok();
+    let link = disk::open(&dot_git).and_then(|link| kfs_base::text::read(link, MAX_LINK_BYTES)).ok();
     let target = link.and_then(|text| Some(dot_git.with_file_name(text.strip_prefix("gitdir:")?.trim())));
     target.unwrap_or(dot_git)
 }

@@ -24,7 +24,7 @@ use std::rc::Rc;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The ignore files from the root down to one directory.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Rules {
     syntax: Syntax,
     pub obeys_git: bool,
@@ -75,14 +75,7 @@ pub struct RuleFile {
 
 impl Rules {
     pub fn new(syntax: Syntax) -> Rules {
-        Rules {
-            syntax,
-            obeys_git: false,
-            files: Vec::new(),
-            repository: None,
-            has_searched_above: false,
-            ignored_by: None,
-        }
+        Rules { syntax, ..Rules::default() }
     }
 
     /// Adds the ignore files of a local directory. Returns each with its path, in the order of `files`.
@@ -214,7 +207,7 @@ fn read(path: PathBuf, kind: RuleKind) -> Result<Option<RuleFile>> {
     };
     let node = Node::local(&file.metadata()?);
     let text = match kind {
-        RuleKind::Kfsignore => proto::text::read(file, MAX_FILE_BYTES)?.as_bytes().to_vec(),
+        RuleKind::Kfsignore => kfs_base::text::read(file, MAX_FILE_BYTES)?.as_bytes().to_vec(),
         RuleKind::Gitignore | RuleKind::Exclude => read_bytes(file)?,
     };
     Ok(Some(RuleFile { kind, path, text, outer: OuterRules::default(), node }))
@@ -248,7 +241,7 @@ pub fn merge(local: &Path, downloaded: &Path) -> Result<()> {
     if local.is_symlink() {
         return Ok(());
     }
-    let [local, remote] = [local, downloaded].map(|file| proto::text::read_file(file, MAX_FILE_BYTES));
+    let [local, remote] = [local, downloaded].map(|file| kfs_base::text::read_file(file, MAX_FILE_BYTES));
     let (local, remote) = (local?, remote?);
     let known = std::collections::BTreeSet::from_iter(remote.lines());
     // The last match wins, and a local exception must not uncover files on other machines.

@@ -1,7 +1,8 @@
 //! The small files in `.kfs`, beside the state database.
 
 use crate::model::{STAGING_DIR, STATE_DIR, checksum};
-use proto::small_file::{self, Survives};
+use kfs_base::small_file;
+use kfs_base::small_file::Survives;
 use std::fs;
 use std::path::Path;
 

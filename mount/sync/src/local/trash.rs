@@ -19,6 +19,7 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The estimated disk space of a file's parent directories.
 const OVERHEAD_BYTES: u64 = 16 << 10;
 
+#[derive(Default)]
 pub struct Trash {
     dir: PathBuf,
     /// The time of the current round, which displaces each path at most once.
@@ -30,13 +31,7 @@ pub struct Trash {
 
 impl Trash {
     pub fn new(state_dir: &Path) -> Trash {
-        Trash {
-            dir: state_dir.join("trash"),
-            round: RefCell::default(),
-            synced: RefCell::default(),
-            added_bytes: Cell::new(0),
-            pruned: Cell::new(None),
-        }
+        Trash { dir: state_dir.join("trash"), ..Trash::default() }
     }
 
     /// For this round, the file at `path` has the content that was last synced, and gets a newer version.
@@ -46,7 +41,7 @@ impl Trash {
 
     /// Creates the directories for a file, and returns its place.
     pub fn place(&self, path: &RelPath, size: u64) -> io::Result<PathBuf> {
-        let time = || chrono::Utc::now().format("%Y-%m-%dT%H%M%S%.6fZ").to_string();
+        let time = || jiff::Timestamp::now().strftime("%Y-%m-%dT%H%M%S%.6fZ").to_string();
         let suffix = if self.synced.borrow().contains(path) { SYNCED_SUFFIX } else { "" };
         let round = self.dir.join(format!("{}{suffix}", self.round.borrow_mut().get_or_insert_with(time)));
         fs::create_dir_all(round.join(path.parent().as_path()))?;

@@ -2,8 +2,8 @@
 
 use super::{RelPath, Side, is_reserved};
 use anyhow::{Result, ensure};
+use kfs_base::escape::shown;
 use kfs_engines::remote::names;
-use kfs_sys::text::shown;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

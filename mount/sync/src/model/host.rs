@@ -5,7 +5,7 @@
 //! with `tokio::time::Instant`.
 
 use super::Node;
-use chrono::NaiveDateTime;
+use jiff::{Timestamp, ZonedDateTime};
 use proto::Time;
 use std::fs::Metadata;
 use std::path::Path;
@@ -30,7 +30,7 @@ pub trait SimulatedHost {
     /// Reports the changes in a directory to the sync of the folder `root`.
     fn watch(&self, root: &Path, dir: &Path);
 
-    fn local_time(&self) -> NaiveDateTime;
+    fn local_time(&self) -> ZonedDateTime;
 
     fn fault(&self) -> Option<Fault>;
 }
@@ -54,14 +54,14 @@ pub fn has_fault(fault: Fault) -> bool {
     simulated().is_some_and(|host| host.fault() == Some(fault))
 }
 
-pub fn local_time() -> NaiveDateTime {
-    simulated().map_or_else(|| chrono::Local::now().naive_local(), |host| host.local_time())
+pub fn local_time() -> ZonedDateTime {
+    simulated().map_or_else(ZonedDateTime::now, |host| host.local_time())
 }
 
 /// The time of day, for comparison with the times of local files.
 pub fn now_nanos() -> i64 {
-    let now = simulated().map_or_else(chrono::Utc::now, |host| host.local_time().and_utc());
-    now.timestamp_nanos_opt().unwrap_or_default()
+    let now = simulated().map_or_else(Timestamp::now, |host| host.local_time().timestamp());
+    now.as_nanosecond().try_into().unwrap_or_default()
 }
 
 pub fn boot_time() -> Option<Time> {

@@ -1,6 +1,6 @@
 //! Paths inside a synced folder, and sets of paths to scan.
 
-use kfs_sys::text::printable;
+use kfs_base::escape::printable;
 use proto::message::Change;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,7 +17,7 @@ pub enum Decision {
 pub fn with_path(reason: impl fmt::Display, path: &RelPath) -> String {
     let separator = if path.bytes().starts_with(b"-") { '=' } else { ' ' };
     let path = if path.is_root() { ".".as_ref() } else { path.as_path() };
-    reason.to_string().replace("--hold PATH", &format!("--hold{separator}{}", kfs_sys::text::quoted(path)))
+    reason.to_string().replace("--hold PATH", &format!("--hold{separator}{}", kfs_base::escape::quoted(path)))
 }
 /// Why a path is not synced. With remedies, it is a *question*: sync waits for the user.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,12 +5,12 @@
 use crate::local::conflict::is_conflict_copy;
 use crate::model::{Items, RelPath, Scope};
 use anyhow::Result;
+use kfs_base::escape::{quoted, shown};
 use kfs_engines::remote::{Entry, RemoteError, Tree, join};
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::own_files::{Exclusions, is_saved_credential};
 use kfs_engines::transfer::write_entry;
-use kfs_sys::text::{quoted, shown};
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -114,7 +114,7 @@ async fn device_of(file: &Entry) -> Option<(String, String)> {
     }
     let mut bytes = Zeroizing::new(vec![0; file.attr.size as usize]);
     write_entry(file, Rate::default(), &mut bytes[..]).await.ok()?;
-    let text = proto::text::read(&bytes[..], MAX_CREDENTIAL_BYTES).ok()?;
+    let text = kfs_base::text::read(&bytes[..], MAX_CREDENTIAL_BYTES).ok()?;
     let field = |wanted: &str| {
         let (_, value) =
             text.lines().filter_map(|line| line.split_once('=')).find(|(name, _)| name.trim() == wanted)?;

@@ -6,7 +6,7 @@ use crate::events::repeat_during;
 use crate::local::{Disk, Syntax, Walk, side_file, stat};
 use crate::model::{FileId, RelPath, STATE_DIR, checksum, is_reserved};
 use crate::state::Pairing;
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;

@@ -27,7 +27,7 @@ impl ShareKeys {
 
     /// Fails if `client` is in a share whose key has changed, unless the user has accepted the new key.
     pub fn check(&mut self, client: &Client) -> Result<()> {
-        let Some(key) = client.share_key() else { return Ok(()) };
+        let Some(key) = client.account().share_key() else { return Ok(()) };
         let is_known = self.0.fingerprints.get(&key.path).is_none_or(|known| *known == key.fingerprint);
         ensure!(is_known || key.is_accepted, changed_key(&key.path));
         self.0.fingerprints.insert(key.path, key.fingerprint);
@@ -37,7 +37,7 @@ impl ShareKeys {
     /// [`ShareKeys::check`] for the folder's root. Sync recognises that by its inode, so another share with the same
     /// number would pass for it, and bring a key of its own.
     pub fn check_root(&mut self, client: &Client, is_init: bool) -> Result<()> {
-        let Some(key) = client.share_key() else { return Ok(()) };
+        let Some(key) = client.account().share_key() else { return Ok(()) };
         let id = client.namespace();
         if let Some(known_path) = self.0.roots.get(&id) {
             ensure!(

@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 
 pub struct Links {
     shares: Stored<BTreeMap<NamespaceId, Link>>,
-    /// For each share, another path that its directory may have had. A new directory there needs an answer too.
-    claims: Stored<BTreeMap<NamespaceId, RelPath>>,
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +20,7 @@ struct Link {
 
 impl Links {
     pub fn load(state: &mut State) -> Result<Links> {
-        Ok(Links { shares: Stored::load(state, Note::ShareLinks)?, claims: Stored::load(state, Note::ShareClaims)? })
+        Ok(Links { shares: Stored::load(state, Note::ShareLinks)? })
     }
 
     pub fn scanned(&mut self, items: &Items) {
@@ -32,43 +30,20 @@ impl Links {
             }
             let Some(base) = item.base.as_ref().filter(|base| base.nodes.local.is_dir()) else { continue };
             let id = base.nodes.local.id;
-            self.shares.values_mut().for_each(|link| _ = link.dir.take_if(|(known, _)| *known == id));
+            let is_outdated = |(known, at): &mut (FileId, RelPath)| *known == id || !known.has_birth() && at == path;
+            self.shares.values_mut().for_each(|link| _ = link.dir.take_if(is_outdated));
             if let Some(share) = base.share() {
                 // Without a birth time, the next directory of this name could pass for the deleted one.
                 self.adopt(share, if id.has_birth() || item.now.local.is_some() { id } else { FileId::NONE }, path);
-            } else if !item.is_share() {
-                // A private directory has taken the path for good.
-                self.claims.retain(|_, at| at != path);
-                let dirs = self.shares.values_mut().filter_map(|link| link.dir.as_mut());
-                dirs.filter(|(_, at)| at == path).for_each(|(_, at)| *at = RelPath::default());
             }
         }
     }
 
     pub fn adopt(&mut self, share: NamespaceId, id: FileId, path: &RelPath) {
-        let earlier = self.shares.entry(share).or_default().dir.replace((id, path.clone()));
-        self.claims.retain(|_, at| at != path);
-        self.claims.extend(earlier.filter(|(old, at)| *old != id && at != path).map(|(_, at)| (share, at)));
-    }
-
-    /// Claims `path` for each missing share of that name, which may have been moved there and then replaced.
-    pub fn claim_namesake(&mut self, path: &RelPath, is_missing: impl Fn(FileId, &RelPath) -> bool) {
-        for (share, link) in self.shares.iter() {
-            if link.dir.as_ref().is_some_and(|(id, at)| at.name() == path.name() && is_missing(*id, at)) {
-                self.claims.insert(*share, path.clone());
-            }
-        }
-    }
-
-    /// The newest share whose directory was last seen at this path.
-    pub fn last_at(&self, path: &RelPath) -> Option<NamespaceId> {
-        let is_at = |link: &Link| link.dir.as_ref().is_some_and(|(_, at)| at == path);
-        let claimed = || self.claims.iter().rfind(|(_, at)| *at == path).map(|(share, _)| *share);
-        self.shares.iter().rfind(|(_, link)| is_at(link)).map(|(share, _)| *share).or_else(claimed)
+        self.shares.entry(share).or_default().dir = Some((id, path.clone()));
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
-        self.claims.save(state)?;
         self.shares.save(state)
     }
 

@@ -1,4 +1,4 @@
-//! Asks before a local directory joins a share, or takes its place as a private one, just because it has its path.
+//! Asks before a local directory joins a share just because it has its path.
 
 use super::Scan;
 use crate::local::{Disk, stat};
@@ -21,11 +21,6 @@ const REPLACED: Reason = Reason {
     kind: "share_replaced",
     why: "another directory has replaced this share",
     remedies: &[("get the share's files back and keep the new ones private", Remedy::Answer(Decision::Undo)), JOIN],
-};
-const LAST_PATH: Reason = Reason {
-    kind: "former_share_path",
-    why: "a share had this path or name, but this is another directory",
-    remedies: &[("keep it private", Remedy::Command("kfs mkdir")), JOIN],
 };
 
 #[derive(Default)]
@@ -52,21 +47,21 @@ impl Joins {
     }
 
     /// Leaves the directories that need an answer out of the scan.
-    pub async fn ask(&mut self, scan: &mut Scan, mut context: Context<'_>) -> Result<()> {
+    pub fn ask(&mut self, scan: &mut Scan, mut context: Context<'_>) -> Result<()> {
         let mut strangers = Vec::new();
         for (path, item) in scan.items.iter().filter(|(_, item)| item.skip.is_none()) {
             let Some(local) = item.now.local.filter(Node::is_dir) else { continue };
-            match context.claimed_share(path, local, &scan.items).await? {
-                Some(share) => strangers.push((path.clone(), local.id, share, item.is_share())),
+            match context.claimed_share(path, local, &scan.items)? {
+                Some(share) => strangers.push((path.clone(), local.id, share)),
                 None => _ = self.accepted.remove(&local.id),
             }
         }
         let answers = std::mem::take(&mut self.answers);
         let renamed = if strangers.is_empty() { BTreeSet::new() } else { renames::find(&scan.items).1 };
-        for (path, id, share, is_linked) in strangers.into_iter().filter(|(path, ..)| !path.is_within_any(&renamed)) {
+        for (path, id, share) in strangers.into_iter().filter(|(path, ..)| !path.is_within_any(&renamed)) {
             let answer = answers.iter().rfind(|(tree, _)| path.is_within(tree)).map(|(_, decision)| *decision);
             let was_share = scan.items.get(&path).and_then(|item| item.base.as_ref()?.share()) == Some(share);
-            if answer == Some(Decision::Undo) && is_linked && was_share {
+            if answer == Some(Decision::Undo) && was_share {
                 context.withhold_own_entries(&path, &scan.items)?;
                 context.remote.links.adopt(share, id, &path);
                 scan.postpone(&path);
@@ -76,13 +71,8 @@ impl Joins {
                 context.remote.links.adopt(share, id, &path);
                 self.accepted.insert(id);
             } else {
-                let reason = match (is_linked, was_share) {
-                    (true, true) => REPLACED,
-                    (true, false) => CURRENT_PATH,
-                    (false, _) => LAST_PATH,
-                };
                 scan.leave_out(&path);
-                scan.skipped.insert(path, reason);
+                scan.skipped.insert(path, if was_share { REPLACED } else { CURRENT_PATH });
             }
         }
         Ok(())
@@ -101,37 +91,10 @@ impl Context<'_> {
         self.withheld.save(self.state)
     }
 
-    /// The share that has or last had the directory's path, unless the directory is known to be that share.
-    async fn claimed_share(&mut self, path: &RelPath, local: Node, items: &Items) -> Result<Option<NamespaceId>> {
+    /// The share that has the directory's path, unless the directory is known to be that share.
+    fn claimed_share(&self, path: &RelPath, local: Node, items: &Items) -> Result<Option<NamespaceId>> {
         let (item, known) = (&items[path], self.remote.links.share_of(local.id, path));
-        let Some(root) = item.now.remote else {
-            let is_nested = || path.ancestry().any(|dir| items.get(&dir).is_some_and(Item::is_share));
-            let is_missing = |id: FileId, at: &RelPath| {
-                self.base.get(at).is_ok_and(|base| base.is_some())
-                    && stat(&self.disk.join(at)).is_err()
-                    && items.values().all(|item| item.now.local.is_none_or(|node| node.id != id || !id.has_birth()))
-            };
-            let is_moved = |old: &RelPath| {
-                local.id.has_birth()
-                    || items
-                        .get(old)
-                        .is_some_and(|item| item.before(Side::Local).is_some_and(|node| node.id == local.id))
-            };
-            if item.base.is_none()
-                && known.is_none()
-                && !is_nested()
-                && !self.base.paths_of(Side::Local, local)?.iter().any(is_moved)
-            {
-                self.remote.links.claim_namesake(path, is_missing);
-            }
-            let last = self.remote.links.last_at(path).filter(|_| known.is_none() && !is_nested());
-            let Some(share) = last.filter(|_| item.frozen != Some(Side::Remote)) else { return Ok(None) };
-            self.remote.list_shares().await?;
-            return Ok(self.remote.origin_of(share).map(|_| share));
-        };
-        if !item.is_share() {
-            return Ok(None);
-        }
+        let Some(root) = item.now.remote.filter(|_| item.is_share()) else { return Ok(None) };
         let share = root.ino().namespace();
         let was_share = |old: Node| old.id == root.id || Some(old.ino()) == self.remote.origin_of(share);
         let has_own_files = || path.below(items).any(|(_, item)| is_own_file(item));

@@ -5,7 +5,7 @@ use crate::model::is_reserved;
 use crate::remote::{Namespace, Namespaces};
 use kfs_engines::remote::place::is_link_target;
 use kfs_engines::remote::{RemoteError, wrong};
-use proto::message::{FileKind, Listed, Listing, Op, Outcome, View};
+use proto::message::{FileKind, Listed, Listing, Op, View};
 use proto::{Ino, Name};
 
 /// The reply fits one record even if all names are long.
@@ -23,9 +23,7 @@ pub(super) async fn list(
     let (first, path, mut listed) = (inos[0], dirs[0].path.as_path().as_os_str(), Vec::new());
     if walks {
         let walk = Op::View(View::Walk { dirs: inos, limit: ENTRIES_PER_REQUEST });
-        let Outcome::Listings { listings, .. } = namespaces.of(first).tree.call(path, walk).await? else {
-            return Err(wrong(path));
-        };
+        let listings: Vec<Listing> = namespaces.of(first).tree.ask(path, walk).await?;
         listed.extend(
             listings.into_iter().filter(|listing| listing.end).map(|Listing { dir, entries, .. }| (dir.ino, entries)),
         );
@@ -45,7 +43,7 @@ async fn list_one(namespaces: &Namespaces, ino: Ino, dir: &Dir) -> Result<Vec<Li
     while !left.is_empty() {
         let asked = &left[..left.len().min(LOOKUPS_PER_REQUEST)];
         let lookups = Op::View(View::Lookups { dir: ino, names: asked.to_vec() });
-        let Outcome::Listing(page) = tree.call(path, lookups).await? else { return Err(wrong(path)) };
+        let page: Listing = tree.ask(path, lookups).await?;
         let last = || asked.iter().position(|name| page.entries.last().is_some_and(|last| last.name == *name));
         left = &left[if page.end { asked.len() } else { 1 + last().ok_or_else(|| wrong(path))? }..];
         listed.extend(page.entries);
@@ -78,12 +76,9 @@ pub(super) async fn entries(
         };
         let mut entry = Entry::default();
         entry.set_remote(&attr);
-        if is_link_target(&link) && !is_reserved(name.as_bytes()) {
-            // A member could plant a link that sends this user's files to another share.
-            match ino.namespace().is_share() {
-                true => entry.unsupported = Some("it links to a share, and shares cannot be nested"),
-                false => entry.share = Some(link),
-            }
+        // A member could plant a link in a share, to send this user's files to another one.
+        if is_link_target(&link) && !is_reserved(name.as_bytes()) && !ino.namespace().is_share() {
+            entry.share = Some(Box::new((attr, link)));
         }
         entries.insert(dir.path.join(name.as_bytes()), entry);
     }

@@ -190,7 +190,7 @@ impl Survey {
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
                 let (is_copy, withheld) = (meta.merge == Some(Merge::CopiedFolder), &mut self.withheld);
-                self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy }).await?;
+                self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy })?;
                 let moved = BTreeSet::from_iter(moves.iter().map(|found| &found.to));
                 withheld.find_copies(scope, &scan.items, &moved, disk).into_iter().for_each(|path| scan.withhold(path));
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);

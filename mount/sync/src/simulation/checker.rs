@@ -23,7 +23,7 @@ pub enum Rule {
     Lost,
     /// Ignored content is not published, unless its own user edits the rule, moves it or allows that.
     Leaked,
-    /// A share stays a share, and only users move files into or out of it.
+    /// A share stays a share, one with members keeps its folder, and only users move files into or out of it.
     Unshared,
     /// Both sides are equal, except for paths that the status names, that are unselected, or that have always been
     /// ignored. A selection follows a rename.
@@ -73,7 +73,7 @@ pub struct Checker {
     /// The local files that have been synced at this path.
     synced: BTreeSet<(u64, RelPath)>,
     conflict_names: BTreeSet<Vec<u8>>,
-    /// A receive-only folder has brought a moved share back, which leaves its user with a private copy.
+    /// A receive-only folder has brought a moved share back, or a user has made a private directory of its name.
     has_copy_of_share: bool,
 }
 
@@ -95,7 +95,8 @@ impl Checker {
         nothing_is_lost(model, &now)?;
         nothing_has_leaked(model, &now)?;
         self.has_copy_of_share |= consent.has_private_lookalike;
-        self.sharing_is_kept(model, &now)?;
+        self.folders_are_kept(&now)?;
+        self.sharing_is_kept(model, consent, &now)?;
         self.statuses_are_true(&now)?;
         self.selections_follow(model, &now)?;
         self.nothing_has_returned(model, &now)?;
@@ -113,13 +114,33 @@ impl Checker {
         self.last.files(Place::Device(device))
     }
 
-    fn sharing_is_kept(&mut self, model: &Model, now: &Moment) -> Verdict {
+    /// Alice can remove only the folder of a share that she has lost.
+    fn folders_are_kept(&self, now: &Moment) -> Verdict {
+        for (path, entry) in &self.last.server.alice {
+            let share = Ino(entry.ino).namespace();
+            let may_be_lost = now.was_read_only && files::is_named(path, TEAM);
+            let is_gone = now.server.alice.values().all(|it| it.ino != entry.ino);
+            if share.is_share() && Ino(entry.ino) == Ino::root(share) && is_gone && !may_be_lost {
+                return Rule::Unshared.broken(format!("the folder {path} is gone, although it has members"));
+            }
+        }
+        Ok(())
+    }
+
+    fn sharing_is_kept(&mut self, model: &Model, consent: &Consent, now: &Moment) -> Verdict {
         self.has_copy_of_share |= now.folders.iter().any(|FolderState { files, status, .. }| {
             status.direction() == Direction::ReceiveOnly
                 && files.keys().filter(|path| files::is_named(path, TEAM)).count() > 1
         });
-        for (path, entry) in now.server.alice.iter().filter(|_| !self.has_copy_of_share) {
-            if files::is_named(path, TEAM) && !Ino(entry.ino).namespace().is_share() {
+        let is_private = |path: &RelPath, ino| files::is_named(path, TEAM) && !Ino(ino).namespace().is_share();
+        if let Some((path, _)) = now.server.alice.iter().find(|(path, entry)| is_private(path, entry.ino)) {
+            // As in a mount, a new directory is private if the share's folder is not at its path.
+            let has_left = model.open.iter().any(|change| {
+                let can_take_it = matches!(change.kind, Kind::Move | Kind::Transfer) || change.place == Place::Server;
+                can_take_it && change.subjects.names.iter().any(|name| name.starts_with(TEAM))
+            });
+            self.has_copy_of_share |= consent.has_team_lookalike && has_left;
+            if !self.has_copy_of_share {
                 return Rule::Unshared.broken(format!("{path} has become a private directory"));
             }
         }

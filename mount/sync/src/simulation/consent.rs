@@ -20,19 +20,22 @@ pub struct Consent {
     private: BTreeMap<Content, Place>,
     /// A user has moved a lookalike away, which keeps it private.
     pub has_private_lookalike: bool,
+    /// A user has made a directory with the name of Bob's share.
+    pub has_team_lookalike: bool,
 }
 
 impl Consent {
     /// `model` already has the edit.
     pub fn edited(&mut self, model: &Model, edit: &Edit, before: &Files, after: &Files) {
         let (target, written) = (edit.target(), model.file_at(after, edit.target()));
-        for path in before.keys().filter(|path| path.is_within(target)) {
+        for path in before.keys().filter(|path| path.is_within(target) && after.get(*path) != before.get(*path)) {
             self.kept.retain(|file, _| Some(*file) == written || Some(*file) != model.file_at(before, path));
         }
         // Another file at the old name is a save of that name.
         self.kept.retain(|file, old| written.is_none_or(|new| new == *file) || old.name() != target.name());
         match edit {
             Edit::Mkdir(dir) if files::may_be_share(dir) => {
+                self.has_team_lookalike |= files::is_named(dir, files::TEAM);
                 self.lookalikes.insert(after[dir].ino);
                 self.unseen.insert(after[dir].ino);
             }

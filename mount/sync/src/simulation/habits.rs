@@ -253,24 +253,80 @@ fn a_private_directory_does_not_join_a_new_share_of_its_name() {
 }
 
 #[test]
-fn a_directory_at_the_last_path_of_a_share_waits_for_an_answer() {
-    for shares in [true, false] {
+fn a_folder_with_members_is_emptied_and_then_filled_again() {
+    Laptop::test(async |laptop| {
+        laptop.sh("git init -q --template=; git add a team; git commit -qm one");
+        laptop.sync().await;
+        laptop.sh("git rm -qr team");
+        assert!(laptop.sync().await.has_hold());
+        laptop.sh("test ! -e team");
+        assert_eq!(laptop.answer(Answer::AllowDeletes).await.named(), []);
+        assert_eq!(laptop.sh("find team"), "team\n");
+        assert!(laptop.remote.read().await.unwrap().bob.is_empty());
+        laptop.sh("git reset -q --hard");
+        assert_eq!(laptop.sync().await.named(), []);
+        assert!(laptop.remote.read().await.unwrap().bob.contains_key(&"f".into()));
+    });
+}
+
+#[test]
+fn the_parent_of_a_folder_with_members_returns_and_is_guarded_again() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mv team work/old/");
+        laptop.sync().await;
+        laptop.sh("rm -r work");
+        assert!(laptop.sync().await.has_hold());
+        assert_eq!(laptop.answer(Answer::AllowDeletes).await.named(), []);
+        assert_eq!(laptop.sh("find work"), "work\nwork/old\nwork/old/team\n");
+
+        laptop.sh("mkdir work/new; echo text | tee work/new/{1..20}");
+        laptop.sync().await;
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.edit(&Edit::Remove("work/new".into()), &files).await.unwrap();
+        assert!(laptop.sync().await.has_hold());
+    });
+}
+
+#[test]
+fn a_file_does_not_replace_a_folder_with_members() {
+    Laptop::test(async |laptop| {
+        laptop.sh("rm -r team; echo secret >team");
+        assert!(laptop.sync().await.has_hold());
+        assert_eq!(laptop.answer(Answer::AllowDeletes).await.named(), []);
+        assert_eq!(laptop.sh("find team; cat team?*"), "team\nsecret\n");
+        assert!(laptop.remote.read().await.unwrap().bob.is_empty());
+    });
+}
+
+#[test]
+fn a_rebuilt_folder_with_members_fails_the_flush() {
+    Laptop::test(async |laptop| {
+        let before = laptop.server().await;
+        laptop.sh("rm -r team; mkdir team; echo built >team/index");
+        assert_eq!(laptop.settle().await.unwrap().questions(), ["share_replaced: team"]);
+        assert!(!laptop.device.passes_flush());
+        assert_eq!(laptop.server().await, before);
+    });
+}
+
+#[test]
+fn a_member_who_returns_gets_the_changes_of_the_time_between() {
+    for keeps_running in [false, true] {
         Laptop::test(async |laptop| {
-            laptop.sh("git init -q --template=; git add a team; git commit -qm one");
-            laptop.sync().await;
-            laptop.sh("git rm -qr team");
-            assert!(laptop.sync().await.has_hold());
-            laptop.answer(Answer::AllowDeletes).await;
-            laptop.sh("git reset -q --hard");
-            assert_eq!(laptop.sync().await.paths("skipped"), ["team".into()]);
-            if shares {
-                laptop.answer(Answer::AllowUploads).await;
-            } else {
-                laptop.remote.edit(&Edit::Mkdir("team".into()), &Default::default()).await.unwrap();
+            laptop.settle().await.unwrap();
+            laptop.remote.set_role(None).await.unwrap();
+            laptop.sh("echo mine >team/new");
+            assert_eq!(laptop.settle().await.unwrap().paths("errors"), ["team".into()]);
+            if !keeps_running {
+                laptop.device.stop().await.unwrap();
             }
+            let files = laptop.remote.read().await.unwrap().alice;
+            laptop.remote.edit(&Edit::Remove("team/f".into()), &files).await.unwrap();
+            laptop.remote.set_role(Some(proto::message::Role::Writer)).await.unwrap();
             assert_eq!(laptop.sync().await.named(), []);
-            let server = laptop.remote.read().await.unwrap();
-            assert!(server.alice.contains_key(&"team/f".into()) && server.bob.is_empty() != shares);
+            assert_eq!(laptop.sh("ls team"), "art\nnew\n");
+            let shared = laptop.remote.read().await.unwrap().bob;
+            assert!(shared.contains_key(&"new".into()) && !shared.contains_key(&"f".into()));
         });
     }
 }

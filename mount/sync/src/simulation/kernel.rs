@@ -170,8 +170,8 @@ impl SimulatedHost for Kernel {
         self.inotify(root).watch(dir);
     }
 
-    fn local_time(&self) -> chrono::NaiveDateTime {
-        chrono::DateTime::from_timestamp_millis(now_ms()).unwrap().naive_utc()
+    fn local_time(&self) -> jiff::ZonedDateTime {
+        jiff::Timestamp::from_millisecond(now_ms()).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC)
     }
 
     fn fault(&self) -> Option<Fault> {

@@ -88,9 +88,10 @@ impl Model {
         let mut destroyed = Vec::new();
         for (path, content) in contents(before) {
             let Some(version) = self.versions.get_mut(content) else { continue };
-            // On the server, removing a link leaves its share alone.
-            let is_link = |dir: RelPath| dir.is_within(target) && Ino(before[&dir].ino).namespace().is_share();
-            if path.is_within(target) && !(place == Place::Server && share_above(path).is_some_and(is_link)) {
+            // On the server, a refused removal leaves files, and removing the link to a lost share leaves that alone.
+            let is_unlinked = |dir: RelPath| !after.contains_key(&dir) && Ino(before[&dir].ino).namespace().is_share();
+            let is_spared = after.get(path) == before.get(path) || share_above(path).is_some_and(is_unlinked);
+            if path.is_within(target) && !(place == Place::Server && is_spared) {
                 version.is_discarded = true;
                 let is_synced = place == Place::Server || !self.ignored.contains(&(place, content.clone()));
                 destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));

@@ -31,7 +31,7 @@ fn an_idle_share_stays_readable_offline() {
 fn a_revoked_share_is_closed() {
     with_share(async |owner, _, volumes, share| {
         read(&volumes.open(share, &volumes.home().patience()).await?).await?;
-        owner.revoke_share(share, &user_name(User::Alice)).await?;
+        owner.account().revoke_share(share, &user_name(User::Alice)).await?;
         sleep_ms(5_000).await;
         assert!(volumes.open(share, &volumes.home().patience()).await.is_err());
         Ok(())
@@ -43,11 +43,11 @@ fn an_outage_does_not_unlock_the_mount_of_a_revoked_share() {
     with_share(async |owner, link, volumes, share| {
         let fs = mount(volumes.home().open_share(share, None).await?).await?;
         read(&fs).await?;
-        owner.revoke_share(share, &user_name(User::Alice)).await?;
+        owner.account().revoke_share(share, &user_name(User::Alice)).await?;
         sleep_ms(MINUTE_MS).await;
         link.stall(10 * MINUTE_MS);
         sleep_ms(3 * MINUTE_MS).await;
-        assert!(read(&fs).await.is_err() && fs.client().is_login_refused());
+        assert!(read(&fs).await.is_err() && fs.client().health().is_login_refused());
         Ok(())
     });
 }
@@ -68,16 +68,15 @@ fn with_share(test: impl AsyncFnOnce(&Client, &Link, &Arc<Volumes>, NamespaceId)
 async fn mount(client: Client) -> Result<Fs> {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
     let wait_limit = client.patience();
-    let fs = Fs::open_root(client, FsConfig::new(owners), Path::new("/"), &wait_limit).await?;
-    fs.enable_offline_reads();
-    Ok(fs)
+    let config = FsConfig { offline_reads: true, ..FsConfig::new(owners) };
+    Ok(Fs::open_root(client, config, Path::new("/"), &wait_limit).await?)
 }
 
 async fn read(share: &Fs) -> Result<Bytes> {
     let wait_limit = &share.client().patience();
-    let file = share.lookup(share.client().root().0, b"f", wait_limit).await?;
-    let handle = share.open(file.ino, false, wait_limit).await?.handle;
-    let data = share.read(handle, 0, 100, wait_limit).await?;
-    share.release(handle)?;
+    let file = share.names().lookup(share.client().root().0, b"f", wait_limit).await?;
+    let handle = share.files().open(file.ino, false, wait_limit).await?.handle;
+    let data = share.files().read(handle, 0, 100, wait_limit).await?;
+    share.files().release(handle)?;
     Ok(data)
 }

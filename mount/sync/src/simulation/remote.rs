@@ -53,7 +53,7 @@ impl ServerFiles {
 impl RemoteUsers {
     pub async fn connect(cluster: &Cluster, state_dir: &Path) -> Result<RemoteUsers> {
         let (alice, bob) = (cluster.connect(User::Alice).await?, cluster.connect(User::Bob).await?);
-        let share = bob.client.shares().await?.pop().context("the template has no share")?;
+        let share = bob.client.account().shares().await?.pop().context("the template has no share")?;
         let (team, documents) = (share.namespace, alice.resolve(User::Alice.remote_dir().as_ref()).await?.ino);
         let first_marks = BTreeMap::from([
             (documents.namespace(), alice.session.mark_now().await?),
@@ -116,7 +116,7 @@ impl RemoteUsers {
         let (source, mode) = match command {
             Command::Share(_) => {
                 let granted = members::grant(&self.alice, &path, &grant_to_bob(&self.state_dir), &Silent).await;
-                let shares = self.bob.client.shares().await?;
+                let shares = self.bob.client.account().shares().await?;
                 self.shares.extend(shares.iter().map(|share| (link_target(share), share.namespace)));
                 return granted.map(drop);
             }
@@ -126,20 +126,20 @@ impl RemoteUsers {
             Command::Restore { deletes, .. } => {
                 let mark = *self.first_marks.get(&live.root.namespace()).context("the share is new")?;
                 let attr = live.at(mark).resolve(&path).await?;
-                (Source { mark, attr, original: None }, if *deletes { Mode::Exact } else { Mode::Replace })
+                (Source::new(mark, attr), if *deletes { Mode::Exact } else { Mode::Replace })
             }
         };
         let target = restore::Target { live: &live, leftovers: &Leftovers::default(), reporter: &Silent };
         let restored = restore::run(target, &path, source, mode).await;
-        target.leftovers.remove(&live.session, &Silent).await;
+        target.leftovers.remove(&Silent).await;
         restored.map(drop)
     }
 
     pub async fn set_role(&self, role: Option<Role>) -> Result<()> {
-        let (bob, alice) = (&self.bob.client, self.alice.client.own_key());
+        let (bob, alice) = (&self.bob.client, self.alice.client.account().own_key());
         match role {
-            Some(role) => bob.grant_share(self.team, &alice, role).await?,
-            None => bob.revoke_share(self.team, &alice.name).await?,
+            Some(role) => bob.account().grant_share(self.team, &alice, role).await?,
+            None => bob.account().revoke_share(self.team, &alice.name).await?,
         };
         Ok(())
     }

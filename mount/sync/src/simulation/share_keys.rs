@@ -6,7 +6,7 @@ use super::script::User;
 use kfs_cluster::LyingServer;
 use proto::keys::NamespaceKey;
 use proto::message::{Role, ShareInfo};
-use server::data::Identity;
+use server::storage::data::Identity;
 
 #[test]
 fn a_share_in_the_folder_pauses_while_its_key_differs() {

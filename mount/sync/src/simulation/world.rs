@@ -219,12 +219,13 @@ impl World {
         let result =
             if edit.is_possible(&before) { self.remote.edit(edit, &before).await } else { Err(anyhow!("skipped")) };
         let after = self.read_server().await?;
-        match result {
-            Ok(()) => {
-                self.model.borrow_mut().edited(Place::Server, edit, &before, &after.alice);
-                self.consent.borrow_mut().edited(&self.model.borrow(), edit, &before, &after.alice);
-            }
-            Err(error) => note(format_args!("  {error:#}")),
+        if let Err(error) = &result {
+            note(format_args!("  {error:#}"));
+        }
+        // A removal deletes what it can, and then fails on a folder with members.
+        if result.is_ok() || matches!(edit, Edit::Remove(_)) && before != after.alice {
+            self.model.borrow_mut().edited(Place::Server, edit, &before, &after.alice);
+            self.consent.borrow_mut().edited(&self.model.borrow(), edit, &before, &after.alice);
         }
         self.model.borrow_mut().published(&after.all);
         Ok(())

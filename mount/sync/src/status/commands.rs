@@ -10,7 +10,7 @@ use crate::events::is_waiting;
 use crate::model::{Decision, RelPath, Selection};
 use crate::safety::Paths;
 use anyhow::{Context, Result, ensure};
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// Sync echoes it, and then reads one line with a [`Command`]. Older releases send their status instead.
+/// Sync echoes it, and then reads one line with a [`Command`].
 pub(super) const REQUEST: u8 = b'c';
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
@@ -58,7 +58,6 @@ pub fn wait(dir: &Path, paths: &[PathBuf], timeout: Duration) -> Option<Lag> {
     exchange(dir, &Command::Wait(paths), timeout).unwrap_or_else(|error| {
         Some(match error.kind() {
             ErrorKind::WouldBlock | ErrorKind::TimedOut => Lag::Busy,
-            ErrorKind::Unsupported => Lag::OlderRelease,
             _ => Lag::Stopped { held_files: saved(dir).held_deletions },
         })
     })
@@ -74,8 +73,6 @@ impl Answer {
     /// Returns whether a running sync has taken it.
     pub fn send(&self, dir: &Path) -> Result<bool> {
         let Ok(report) = request(dir, QUERY) else { return Ok(false) };
-        let is_older = report.held_deletions > 0 && report.holds.count == 0;
-        ensure!(!is_older, "--hold needs a newer release than the running sync; restart that sync");
         for hold in &self.holds {
             // A sync that has just started has not found its questions yet.
             let is_skipped = report.skipped.may_ask_for(self.decision.flag(), hold)
@@ -160,11 +157,9 @@ pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()
 }
 
 fn exchange(dir: &Path, command: &Command, timeout: Duration) -> io::Result<Option<Lag>> {
-    let (mut stream, mut echo) = (send(dir, REQUEST, timeout)?, [0]);
-    stream.read_exact(&mut echo)?;
-    if echo != [REQUEST] {
-        return Err(ErrorKind::Unsupported.into());
-    }
+    let mut stream = send(dir, REQUEST, timeout)?;
+    // The echo.
+    stream.read_exact(&mut [0])?;
     writeln!(stream, "{}", serde_json::to_string(command)?)?;
     Ok(serde_json::from_reader(BufReader::new(stream.take(MAX_MESSAGE_BYTES)))?)
 }

@@ -7,7 +7,7 @@ use crate::events::{Verdict, Waiters};
 use crate::model::{Direction, omits_content};
 use crate::safety::held_message;
 use anyhow::{Context, Result, anyhow, bail};
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -56,10 +56,9 @@ fn exchange(dir: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
     Ok(reply)
 }
 
-/// Older releases answer every request with their status.
 fn parse(reply: &[u8]) -> Result<()> {
     let verdict: Option<Verdict> = serde_json::from_slice(reply).ok();
-    verdict.context("its sync runs an older release of kfs; restart that sync")?.map_err(|why| anyhow!(why))
+    verdict.context("invalid reply from its sync; restart that sync")?.map_err(|why| anyhow!(why))
 }
 
 fn judge(report: &Report) -> Verdict {
@@ -115,9 +114,9 @@ mod tests {
     }
 
     #[test]
-    fn the_status_of_an_older_sync_is_no_success() {
+    fn a_reply_that_is_no_verdict_is_no_success() {
         let error = parse(&serde_json::to_vec(&Report::default()).unwrap()).unwrap_err();
-        assert!(error.to_string().contains("older release"), "{error}");
+        assert!(error.to_string().contains("invalid reply"), "{error}");
         parse(&serde_json::to_vec(&Verdict::Ok(())).unwrap()).unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use super::{Line, List, Report};
 use crate::model::{RelPath, omits_content};
 use crate::safety::{Deletion, Paths, held_message};
-use kfs_sys::text::{quoted, shown};
+use kfs_base::escape::{quoted, shown};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +14,6 @@ pub enum Lag {
     Stopped {
         held_files: u64,
     },
-    OlderRelease,
     Busy,
     Held {
         files: u64,
@@ -62,7 +61,6 @@ impl Lag {
         match self {
             Lag::Stopped { held_files: 0 } => format!("sync is not running in {dir}; run `kfs sync --once {word}`"),
             Lag::Stopped { held_files } => format!("sync is not running in {dir}, and {}", held_message(*held_files)),
-            Lag::OlderRelease => format!("the sync of {dir} runs an older release and may be behind; restart it"),
             Lag::Busy => format!("the sync of {dir} is behind; wait for it with `kfs flush {word}`"),
             Lag::Held { files } => format!("in {dir}, {}", held_message(*files)),
             Lag::Failed { path, reason } => format!("cannot sync {path} in {dir}: {reason}"),

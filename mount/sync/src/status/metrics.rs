@@ -1,9 +1,9 @@
 //! A synced folder's status as Prometheus metrics.
 
 use super::{Monitor, Phase};
+use kfs_base::metrics::{Endpoint, Scrape, Source};
+use kfs_base::mutex::lock;
 use kfs_client::metrics::collect_client;
-use proto::metrics::{Endpoint, Scrape, Source};
-use proto::mutex::lock;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use super::MAX_LISTED;
 use crate::model::{Reason, RelPath, Remedy, Sides, with_path};
-use kfs_sys::text::quoted;
+use kfs_base::escape::quoted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -10,6 +10,7 @@ use crate::plan::{Action, Plan, Step};
 use crate::state::Update;
 use crate::status::{List, Phase};
 use anyhow::Result;
+use kfs_engines::remote::RemoteError;
 use kfs_engines::report::Work;
 use kfs_engines::transfer::is_large;
 use std::cell::RefCell;
@@ -50,6 +51,13 @@ impl Syncer<'_> {
             journal.begin_batch(disk, ledger.state.meta(), ledger.epoch());
             let done = |action: &Action, result: Result<Update>| match result {
                 Err(error) if error.is::<InBackground>() => retries.suspend(&action.path),
+                Err(error) if matches!(error.downcast_ref(), Some(RemoteError::HasMembers { .. })) => {
+                    monitor.reporter.notice(format!("{error}"));
+                    // Without a base, the empty directory counts as new, and returns with those above it.
+                    ledger.add(disk, action, Update::Remove(action.path.clone()));
+                    self.differences.done(action);
+                    monitor.events.rescan(action.path.clone());
+                }
                 Err(error) => {
                     // Only a scan of both paths can repeat the guess. Any other would delete the old name.
                     if let Step::Rename { from, .. } = &action.step

@@ -3,7 +3,7 @@
 use crate::model::{LOCK_FILE, STAGING_DIR, STATE_DIR, STATE_FILE, host};
 use crate::status::{self, Monitor};
 use anyhow::{Context, Result, bail, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

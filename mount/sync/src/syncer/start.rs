@@ -1,20 +1,21 @@
 //! Checks a pairing, creates what `--init` needs, and opens the state. A dry run creates nothing.
 
 use super::folder::Folder;
-use super::{Syncer, overlap};
+use super::{ERROR_DELAY, Syncer, overlap};
 use crate::local::modes::{self, GROUP, OTHERS};
 use crate::local::{Disk, disk};
 use crate::model::{Direction, GIT_MARKER, NOTHING_TO_REVERT};
 use crate::privacy::Withheld;
+use crate::remote::own_suspension;
 use crate::safety::is_copy;
 use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
 use anyhow::{Context, Result, ensure};
-use kfs_engines::remote::place::{SHARED, is_shared_copy};
-use kfs_engines::remote::{Remote, join, umask};
+use kfs_base::escape::shown;
+use kfs_engines::remote::place::{Place, SHARED, is_shared_copy};
+use kfs_engines::remote::{Remote, join, names, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
-use kfs_sys::text::shown;
 use proto::Ino;
 use proto::message::{Attr, AttrChange, FileKind, Op, Upload};
 use std::fs::File;
@@ -31,14 +32,19 @@ pub async fn prepare<'a>(
     folder: &mut Option<Folder>,
     monitor: &Arc<Monitor>,
 ) -> Result<Syncer<'a>> {
+    while args.keeps_running()
+        && let Place::Share { share, .. } = home.place(&pairing.remote, &names(&pairing.remote)?).await?
+        && let Some(reason) = own_suspension(&share)
+    {
+        monitor.set_problem(Some(reason));
+        monitor.lookout.during(tokio::time::sleep(ERROR_DELAY)).await;
+    }
     let remote = home.enter(&pairing.remote).await?;
-    // An old cluster fails here, before anything is created.
-    remote.client.feed_head().await?;
     let is_one_way = pairing.choices.direction != Direction::TwoWay || !remote.client.role().can_write();
     if !is_one_way && args.requests.contains(&Request::Revert) {
         // The folder may contain that share.
         let has_read_only =
-            home.client.shares().await?.iter().any(|share| share.role.is_some_and(|role| !role.can_write()));
+            home.client.account().shares().await?.iter().any(|share| share.role.is_some_and(|role| !role.can_write()));
         ensure!(has_read_only, NOTHING_TO_REVERT);
     }
     let stored = Pairing::load(dir)?;
@@ -50,8 +56,8 @@ pub async fn prepare<'a>(
     }
     let is_dir = root.as_ref().is_none_or(|attr| attr.kind == FileKind::Dir);
     ensure!(is_dir || args.init.is_none(), "{}: not a directory", shown(&pairing.remote));
-    pairing.account = Some(home.client.own_key().name.to_string());
-    pairing.fingerprint = Some(home.client.own_key().fingerprint());
+    pairing.account = Some(home.client.account().own_key().name.to_string());
+    pairing.fingerprint = Some(home.client.account().own_key().fingerprint());
     overlap::check(home, dir, &pairing, stored.as_ref().is_none_or(|stored| stored.remote != pairing.remote)).await?;
     check_selection(dir, &pairing, stored.as_ref(), home).await?;
     if !args.dry_run {
@@ -143,7 +149,7 @@ pub async fn prepare<'a>(
 async fn is_shared_as(home: &Remote, old: Option<Ino>, new: Option<&Attr>) -> Result<bool> {
     // Shares do not nest, so only a server that lies names a directory of one share as the origin of another.
     let Some((old, new)) = old.filter(|old| !old.namespace().is_share()).zip(new) else { return Ok(false) };
-    Ok(home.client.shares().await?.iter().any(|share| is_shared_copy(share, old, new)))
+    Ok(home.client.account().shares().await?.iter().any(|share| is_shared_copy(share, old, new)))
 }
 
 /// A misspelt path would sync nothing, successfully.

@@ -4,23 +4,19 @@
 //! Unless that step fills a free name, the file starts under a temporary one. A checked rename then replaces the current
 //! file atomically, unless that has changed.
 //!
-//! A share can neither reference nor decrypt what the home stores, so a source from before sharing is copied.
+//! Each namespace has its own chunks and keys, so a source in another one is copied.
 
-use super::links::Links;
 use super::{Leftovers, Mode};
 use crate::history::compare::{SMALL_BYTES, children, same_content};
 use crate::history::is_internal;
-use crate::remote::place::is_link_target;
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, child, wrong};
+use crate::remote::{RemoteError, Tree, child, disarmed, wrong};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
     Attr, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Refusal, RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
-use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 
 pub struct Entry {
@@ -36,14 +32,11 @@ pub struct Entry {
 pub struct Restorer<'a> {
     pub live: &'a Tree,
     pub leftovers: &'a Leftovers,
-    pub links: Links,
     pub mode: Mode,
     /// The tree before the restore.
     pub undo: Mark,
     /// See [`super::Source::original`].
     pub original: Option<Tree>,
-    /// The server has not understood [`Extension::Restore`].
-    pub has_old_server: Cell<bool>,
 }
 
 impl Restorer<'_> {
@@ -52,15 +45,25 @@ impl Restorer<'_> {
         self.original.as_ref().unwrap_or(self.live).at(mark)
     }
 
+    /// Whether the path is a shared folder in the source or now. It is then a part of its own; see [`super::folders`].
+    pub async fn is_folder(
+        &self,
+        path: &OsStr,
+        mark: Mark,
+        old: Option<&Attr>,
+        current: Option<&Attr>,
+    ) -> Result<bool, RemoteError> {
+        if let Some(old) = old
+            && self.past(mark).folder_of(path, old).await?.is_some()
+        {
+            return Ok(true);
+        }
+        let Some(current) = current else { return Ok(false) };
+        Ok(self.live.folder_of(path, current).await?.is_some())
+    }
+
     /// Restores one entry. Returns its live inode and, for a directory, the children that are still to be restored.
     pub async fn restore(&self, entry: &Entry) -> Result<(Ino, Vec<Entry>), RemoteError> {
-        if entry.old.kind == FileKind::Symlink && !self.live.root.namespace().is_share() {
-            let target = self.past(entry.mark).readlink(entry.old.ino).await?;
-            if is_link_target(&target) {
-                return Ok((Box::pin(self.links.restore(self, entry, &target)).await?, Vec::new()));
-            }
-        }
-        self.refuse_share(entry).await?;
         if entry.old.kind != FileKind::Dir {
             return Ok((self.file(entry).await?, Vec::new()));
         }
@@ -100,21 +103,11 @@ impl Restorer<'_> {
 
     /// Restores a further name of a hard-linked file. `copy` is the restored inode, unless its entry was skipped.
     pub async fn link(&self, entry: &Entry, copy: Option<Ino>) -> Result<(), RemoteError> {
-        self.refuse_share(entry).await?;
         let Some(ino) = copy else { return self.file(entry).await.map(drop) };
         if entry.current.as_ref().is_some_and(|current| current.ino == ino) {
             return Ok(());
         }
         self.replace(entry, async |dir, name| self.change(entry, Upload::Link { ino, dir, name }).await).await.map(drop)
-    }
-
-    pub async fn refuse_share(&self, entry: &Entry) -> Result<(), RemoteError> {
-        match &entry.current {
-            Some(current) if self.live.is_share_link(current).await? => {
-                Err(RemoteError::CrossShare { path: shown(&entry.path) })
-            }
-            _ => Ok(()),
-        }
     }
 
     pub async fn file(&self, entry: &Entry) -> Result<Ino, RemoteError> {
@@ -155,18 +148,15 @@ impl Restorer<'_> {
     /// Creates the complete file with one request. `None` if the server cannot, and has created nothing.
     async fn copy_on_server(&self, entry: &Entry, (dir, name): (Ino, Name)) -> Result<Option<Attr>, RemoteError> {
         let old = &entry.old;
-        if old.kind != FileKind::File || old.has_xattrs || self.original.is_some() || self.has_old_server.get() {
+        if old.kind != FileKind::File || old.has_xattrs || self.original.is_some() {
             return Ok(None);
         }
         let create = Op::Upload(Upload::Create { dir, name, new: new_inode(old, None) });
         match self.live.session.restore_file(create, entry.mark, old.ino).await {
-            Ok(copy) => return Ok(Some(copy)),
-            Err(SessionError::Refused(Refusal::NotUnderstood)) => self.has_old_server.set(true),
             // Fall back to separate requests, which also tell an expired mark from a deleted directory.
-            Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
-            Err(error) => return Err(RemoteError::call(&entry.path)(error)),
+            Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => Ok(None),
+            copy => copy.map(Some).map_err(RemoteError::call(&entry.path)),
         }
-        Ok(None)
     }
 
     /// Lets `build` make an inode under a temporary name, and renames that to the entry's name.
@@ -176,7 +166,7 @@ impl Restorer<'_> {
         build: impl AsyncFnOnce(Ino, Name) -> Result<Attr, RemoteError>,
     ) -> Result<Ino, RemoteError> {
         let (dir, to) = self.replaceable(entry)?;
-        let from = self.leftovers.temporary_name(dir, &to);
+        let from = self.leftovers.temporary_name(&self.live.session, dir, &to);
         let replaced = async {
             let built = build(dir, from.clone()).await?;
             let rename = Upload::Rename { from_dir: dir, from: from.clone(), to_dir: dir, to, how: RenameHow::Replace };
@@ -214,8 +204,8 @@ impl Restorer<'_> {
             }
             _ => None,
         };
-        let create = Upload::Create { dir, name, new: new_inode(&entry.old, target) };
-        if kind == FileKind::Dir || self.original.is_some() || self.has_old_server.get() {
+        let create = Upload::Create { dir, name, new: new_inode(&disarmed(&entry.old, dir), target) };
+        if kind == FileKind::Dir || self.original.is_some() {
             return self.change(entry, create).await;
         }
         let created = self.live.session.continue_file(Op::Upload(create), entry.mark, ino).await;

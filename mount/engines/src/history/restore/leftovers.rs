@@ -4,7 +4,7 @@ use crate::remote::session::{Session, SessionError};
 use crate::remote::{RESTORE_PREFIX, RemoteError, Tree};
 use crate::report::Reporter;
 use futures_util::future::join_all;
-use proto::message::{Attr, AttrChange, Delete, Listed, Op, Outcome, Upload, View};
+use proto::message::{Attr, AttrChange, Delete, Listed, Listing, Op, Outcome, Upload, View};
 use proto::{Ino, Name, SessionId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,18 +26,21 @@ fn prefix_for(target: &Name) -> String {
     format!("{RESTORE_PREFIX}{}", &blake3::hash(target.as_bytes()).to_hex()[..8])
 }
 
+fn random_name(target: &Name) -> Name {
+    Name::new(format!("{}{}", prefix_for(target), SessionId::random()).as_bytes()).expect("a valid name")
+}
+
 /// The temporary files of one command, and the directories that it has searched for older ones.
 #[derive(Default)]
 pub struct Leftovers {
-    files: RefCell<BTreeMap<Name, Ino>>,
+    files: RefCell<BTreeMap<Name, (Session, Ino)>>,
     swept: RefCell<BTreeSet<Ino>>,
 }
 
 impl Leftovers {
-    pub fn temporary_name(&self, dir: Ino, target: &Name) -> Name {
-        let name =
-            Name::new(format!("{}{}", prefix_for(target), SessionId::random()).as_bytes()).expect("a valid name");
-        self.files.borrow_mut().insert(name.clone(), dir);
+    pub fn temporary_name(&self, session: &Session, dir: Ino, target: &Name) -> Name {
+        let name = random_name(target);
+        self.files.borrow_mut().insert(name.clone(), (session.clone(), dir));
         name
     }
 
@@ -66,7 +69,7 @@ impl Leftovers {
         let prefix = prefix_for(target);
         for _ in 0..pages {
             let view = Op::View(View::Readdir { dir, after, limit: PAGE_ENTRIES });
-            let Outcome::Listing(page) = live.call(OsStr::new("(directory)"), view).await? else { break };
+            let page: Listing = live.ask(OsStr::new("(directory)"), view).await?;
             let names = page.entries.iter().map(|entry| &entry.name);
             self.discard(&live.session, dir, names.filter(|name| name.as_bytes().starts_with(prefix.as_bytes()))).await;
             if page.end {
@@ -77,9 +80,9 @@ impl Leftovers {
         Ok(())
     }
 
-    pub async fn remove(&self, session: &Session, reporter: &dyn Reporter) {
+    pub async fn remove(&self, reporter: &dyn Reporter) {
         let files = self.files.borrow().clone();
-        let removals = join_all(files.iter().map(|(name, dir)| self.discard(session, *dir, [name])));
+        let removals = join_all(files.iter().map(|(name, (session, dir))| self.discard(session, *dir, [name])));
         if tokio::time::timeout(REMOVE_TIMEOUT, removals).await.is_err() || !self.files.borrow().is_empty() {
             reporter.notice(format!("cannot remove the temporary files {RESTORE_PREFIX}*; run the command again"));
         }
@@ -93,7 +96,7 @@ mod tests {
     #[test]
     fn only_generated_names_are_leftovers() {
         let notes = Name::new(&b".kfs-restore-notes"[..]).unwrap();
-        assert!(is_leftover(&Leftovers::default().temporary_name(Ino(1), &notes)));
+        assert!(is_leftover(&random_name(&notes)));
         assert!(!is_leftover(&notes));
     }
 }

@@ -40,12 +40,6 @@ impl<'a> Progress<'a> {
             Err(RemoteError::Refused { path, refusal: Refusal::IsDirectory }) => {
                 (path, "it is now a directory; move that away, or use --delete")
             }
-            Err(RemoteError::CrossShare { path }) => {
-                self.reporter.notice(format!(
-                    "skipped {path}: it is a share, which has its own history; restore that path separately"
-                ));
-                return Ok(None);
-            }
             result => return result.map(Some),
         };
         self.failed.update(|failed| failed + 1);

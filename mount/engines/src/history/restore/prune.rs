@@ -1,14 +1,14 @@
 //! Deletes the names that a restore's source lacks. This runs first, because it frees quota.
 
-use super::entry::{Entry, Restorer};
+use super::entry::Restorer;
 use super::progress::Progress;
 use crate::history::compare::children;
 use crate::history::is_internal;
-use crate::remote::{RemoteError, Visited, child, walk};
+use crate::remote::{RemoteError, Visited, child, gather};
 use proto::message::{Attr, Delete, FileKind, Mark, Op};
 use proto::{Ino, Name};
 use std::cmp::Reverse;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 /// An entry of the tree before the restore, which may have to be deleted.
@@ -25,43 +25,65 @@ impl Candidate {
         self.old.as_ref().is_none_or(|old| self.current.kind == FileKind::Dir && old.kind != FileKind::Dir)
     }
 
+    pub fn contains(&self, path: impl AsRef<Path>) -> bool {
+        path.as_ref().starts_with(&self.path)
+    }
+
     fn depth(&self) -> usize {
         Path::new(&self.path).components().count()
     }
 }
 
-/// Deletes the entries that the source lacks. Returns the directories that stay because they contain a link to a share.
-pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &Progress<'_>) -> Result<Vec<Candidate>, RemoteError> {
-    let Some(current) = restorer.live.at(restorer.undo).find(&top.path).await? else { return Ok(Vec::new()) };
-    let root = Candidate { path: top.path.clone(), place: top.place.clone(), current, old: Some(top.old.clone()) };
-    let prune = |candidate: Candidate| async move {
-        let Some(children) = progress.check(visit(restorer, top.mark, &candidate).await)? else {
-            return Ok(Visited::leaf(Some((candidate, true))));
-        };
-        let is_emptied = candidate.current.kind == FileKind::Dir && candidate.is_surplus();
-        Ok::<_, RemoteError>(Visited { output: is_emptied.then_some((candidate, false)), children })
-    };
-    let (mut emptied, mut skipped) = (Vec::new(), Vec::new());
-    let note = |(candidate, is_skipped): (Candidate, bool)| {
-        match is_skipped {
-            true => skipped.push(candidate.path),
-            false => emptied.push(candidate),
-        }
-        Ok(())
-    };
-    progress.expect(1);
-    walk(vec![root], &progress.bar, prune, note).await?;
-    emptied.retain(|dir| !skipped.iter().any(|kept| Path::new(kept).starts_with(&dir.path)));
-    remove_directories(restorer, emptied, progress).await
+enum Outcome {
+    Emptied,
+    Skipped,
+    Folder,
 }
 
-/// Removes emptied directories, deepest first. Returns those that stay because they contain a link to a share.
-pub async fn remove_directories(
+/// Deletes the entries that the source lacks: all of them, if there is no `old`. Returns the emptied directories that
+/// stay for now, because they contain a shared folder.
+pub async fn run(
     restorer: &Restorer<'_>,
-    dirs: Vec<Candidate>,
+    path: &OsStr,
+    place: Option<(Ino, Name)>,
+    old: Option<(Mark, Attr)>,
     progress: &Progress<'_>,
 ) -> Result<Vec<Candidate>, RemoteError> {
-    let (kept, mut emptied): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| restorer.links.keeps(&dir.path));
+    let Some(current) = restorer.live.at(restorer.undo).find(path).await? else { return Ok(Vec::new()) };
+    let (mark, old) = old.unzip();
+    let mark = mark.unwrap_or(restorer.undo);
+    let prune = |candidate: Candidate| async move {
+        if restorer.is_folder(&candidate.path, mark, candidate.old.as_ref(), Some(&candidate.current)).await? {
+            return Ok(Visited::leaf(Some((candidate, Outcome::Folder))));
+        }
+        let Some(children) = progress.check(visit(restorer, mark, &candidate).await)? else {
+            return Ok(Visited::leaf(Some((candidate, Outcome::Skipped))));
+        };
+        let is_emptied = candidate.current.kind == FileKind::Dir && candidate.is_surplus();
+        Ok::<_, RemoteError>(Visited { output: is_emptied.then_some((candidate, Outcome::Emptied)), children })
+    };
+    let (mut emptied, mut skipped, mut folders) = (Vec::new(), Vec::new(), Vec::new());
+    let top = Candidate { path: path.to_owned(), place, current, old };
+    progress.expect(1);
+    for (candidate, outcome) in gather(vec![top], &progress.bar, prune).await? {
+        match outcome {
+            Outcome::Emptied => emptied.push(candidate),
+            Outcome::Skipped => skipped.push(candidate.path),
+            Outcome::Folder => folders.push(candidate.path),
+        }
+    }
+    emptied.retain(|dir| !skipped.iter().any(|path| dir.contains(path)));
+    let (kept, emptied) = emptied.into_iter().partition(|dir| folders.iter().any(|path| dir.contains(path)));
+    remove_directories(restorer, emptied, progress).await?;
+    Ok(kept)
+}
+
+/// Removes emptied directories, deepest first.
+pub async fn remove_directories(
+    restorer: &Restorer<'_>,
+    mut emptied: Vec<Candidate>,
+    progress: &Progress<'_>,
+) -> Result<(), RemoteError> {
     emptied.sort_by_cached_key(|dir| Reverse(dir.depth()));
     for level in emptied.chunk_by(|a, b| a.depth() == b.depth()) {
         let remove = async |candidate: &Candidate| {
@@ -70,16 +92,14 @@ pub async fn remove_directories(
         };
         progress.record_all(level.iter().map(remove)).await?;
     }
-    Ok(kept)
+    Ok(())
 }
 
 /// Deletes a surplus file, or returns the candidates in a directory.
 async fn visit(restorer: &Restorer<'_>, source: Mark, candidate: &Candidate) -> Result<Vec<Candidate>, RemoteError> {
     let (live, Candidate { path, current, .. }) = (restorer.live, candidate);
     if current.kind != FileKind::Dir {
-        if live.is_share_link(current).await? {
-            restorer.links.spare(path, live.readlink(current.ino).await?);
-        } else if let Some((dir, name)) = candidate.place.clone().filter(|_| candidate.is_surplus()) {
+        if let Some((dir, name)) = candidate.place.clone().filter(|_| candidate.is_surplus()) {
             restorer.checked(path, Some(current), Op::Delete(Delete::Unlink { dir, name })).await?;
         }
         return Ok(Vec::new());

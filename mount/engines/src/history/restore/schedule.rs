@@ -13,7 +13,7 @@ use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, walk};
 use anyhow::{Result, bail};
 use futures_util::stream::{self, StreamExt};
 use indicatif::BinaryBytes;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::{FileKind, Op, Outcome, Refusal, Resource, SessionOp};
 use proto::{Ino, Position};
 use std::cmp::Reverse;
@@ -82,11 +82,17 @@ fn warn_of_split_links(restorer: &Restorer<'_>, files: &BTreeMap<(Ino, Position)
         shown(&file.entry.path),
         file.links.len() + 1,
         file.entry.old.nlink,
-        qualify(version_id(&file.entry.mark), restorer.original.is_some())
+        qualify(
+            version_id(&file.entry.mark),
+            restorer.original.as_ref().is_some_and(|tree| !tree.root.namespace().is_share())
+        )
     ));
 }
 
 async fn visit(restorer: &Restorer<'_>, entry: Entry, progress: &Progress<'_>) -> Result<Visited<Entry, Deferred>> {
+    if restorer.is_folder(&entry.path, entry.mark, Some(&entry.old), entry.current.as_ref()).await? {
+        return Ok(Visited::leaf(None));
+    }
     if entry.old.kind == FileKind::Dir {
         let Some((ino, children)) = progress.check(restorer.restore(&entry).await)? else {
             return Ok(Visited::leaf(None));
@@ -113,7 +119,7 @@ async fn restore_files(restorer: &Restorer<'_>, files: &[File], progress: &Progr
                 if !wait_for_quota(&restorer.live.session, bytes, deadline).await? {
                     bail!(
                         "{}: quota exceeded; this file needs {} and one inode of free quota{}. Delete files or ask \
-                         for a larger quota. If a mount or sync has just crashed, retry in a minute",
+                         for a larger quota or share limit. If a mount or sync has just crashed, retry in a minute",
                         shown(&file.entry.path),
                         BinaryBytes(bytes),
                         if file.entry.old.has_xattrs { ", and more for its extended attributes" } else { "" }

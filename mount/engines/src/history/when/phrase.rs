@@ -96,7 +96,7 @@ mod tests {
     fn moment(text: &str, zone: &str) -> Moment {
         const NOW: &str = "2027-01-06T16:00:00+01:00";
         let zoned = NOW.parse::<jiff::Timestamp>().unwrap().to_zoned_datetime(TimeZone::posix(zone).unwrap());
-        Moment::parse(text.into(), &chrono::DateTime::parse_from_rfc3339(NOW).unwrap(), || zoned)
+        Moment::parse(text.into(), &zoned)
     }
 
     fn utc(text: &str) -> When {

@@ -74,11 +74,11 @@ impl<H: Host> Sessions<H> {
             }
             Call::Share(ShareCall::Leave(share)) => {
                 if let Some(client) = self.host.session(*share) {
-                    client.wait_until_durable().await;
+                    client.durability().wait_until_durable().await;
                 }
             }
             Call::Close => {
-                let Some(client) = self.shares.lock().await.remove(&namespace) else { return Ok(Output::Closed) };
+                let Some(client) = self.shares.lock().await.remove(&namespace) else { return Ok(Output::Done) };
                 return execute(&client, call).await;
             }
             Call::Borrow => self.may_borrow.store(true, Ordering::Relaxed),
@@ -108,7 +108,9 @@ impl<H: Host> Sessions<H> {
     fn borrowed(&self, share: Option<NamespaceId>) -> Option<Client> {
         let client = share.map_or_else(|| Some(self.host.home().clone()), |share| self.host.session(share))?;
         // During an outage the command gets a new login instead, whose error names the cause.
-        let is_usable = client.pinned().is_none() && !client.is_offline() && !client.is_login_refused();
+        let is_usable = client.requests().pinned().is_none()
+            && !client.health().is_offline()
+            && !client.health().is_login_refused();
         (is_usable && self.may_borrow.load(Ordering::Relaxed)).then_some(client)
     }
 
@@ -165,7 +167,9 @@ where
     loop {
         match tokio::time::timeout(client.timeout(), &mut work).await {
             Ok(result) => return result.map_err(Into::into),
-            Err(_) if client.is_offline() => return Err(CallError::TimedOut { waited: started.elapsed() }.into()),
+            Err(_) if client.health().is_offline() => {
+                return Err(CallError::TimedOut { waited: started.elapsed() }.into());
+            }
             Err(_) => {}
         }
     }

@@ -1,21 +1,19 @@
 //! The message and the typed cause of a failed call.
 
-use kfs_client::{AccountError, CallError, ConnectError, ExtensionError};
+use kfs_client::{AccountError, CallError, ConnectError};
 use proto::log::LogError;
 use proto::message::{AccountRefusal, Refusal};
 use serde::{Deserialize, Serialize};
 
-/// A call's failure. Released programs relay only its message, so only a direct session knows the cause.
+/// A call's failure.
 #[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
-#[serde(transparent)]
 #[error("{message}")]
 pub struct Failure {
     pub(super) message: String,
-    #[serde(skip)]
     pub cause: Cause,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Cause {
     /// A later attempt may succeed.
     Transient,
@@ -23,9 +21,9 @@ pub enum Cause {
     LoginRefused,
     NoShare,
     NoTopic,
-    OldServers,
+    /// The servers or this client need an upgrade.
+    Incompatible,
     Unreadable,
-    #[default]
     Other,
 }
 
@@ -50,8 +48,7 @@ impl Cause {
             AccountError::Refused(AccountRefusal::Revoked) => Cause::LoginRefused,
             AccountError::Refused(AccountRefusal::NoSuchShare) => Cause::NoShare,
             AccountError::Refused(AccountRefusal::Conflict) => Cause::Transient,
-            AccountError::Request(ExtensionError::Unsupported) => Cause::OldServers,
-            AccountError::Request(ExtensionError::Call(error)) => Cause::of_call(error),
+            AccountError::Request(error) => Cause::of_call(error),
             AccountError::Connect(error) => Cause::of_connect(error),
             _ => Cause::Other,
         }
@@ -62,6 +59,7 @@ impl Cause {
             ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. } | ConnectError::SlowDown { .. } => {
                 Cause::LoginRefused
             }
+            ConnectError::OldServers { .. } | ConnectError::OldClient => Cause::Incompatible,
             ConnectError::NoServer { .. } => Cause::Transient,
             ConnectError::Log(error) => Cause::of_log(error),
             _ => Cause::Other,
@@ -84,13 +82,10 @@ mod tests {
     use crate::remote::session::SessionError;
 
     #[test]
-    fn a_failure_is_relayed_in_the_released_format() {
-        #[derive(serde::Serialize)]
-        enum Released {
-            Failed(String),
-        }
-        let released = rmp_serde::to_vec_named(&Released::Failed("why".to_owned())).unwrap();
-        assert_eq!(rmp_serde::to_vec_named(&SessionError::caused(Cause::Transient, "why")).unwrap(), released);
-        assert_eq!(proto::msgpack::decode::<SessionError>(&released).unwrap().to_string(), "why");
+    fn a_relayed_failure_keeps_its_message_and_cause() {
+        let sent = rmp_serde::to_vec_named(&SessionError::caused(Cause::Transient, "why")).unwrap();
+        let SessionError::Failed(failure) = proto::msgpack::decode(&sent).unwrap() else { panic!("not a failure") };
+        assert_eq!(failure.to_string(), "why");
+        assert!(matches!(failure.cause, Cause::Transient));
     }
 }

@@ -2,8 +2,8 @@
 
 use super::SessionError;
 use bytes::Bytes;
-use kfs_client::content::{SealedPiece, new_piece};
-use kfs_client::{Client, part};
+use kfs_client::content::SealedPiece;
+use kfs_client::{Client, Request, part};
 use proto::Ino;
 use proto::message::{Op, SessionOp, Source, StoredExtent, Upload};
 
@@ -28,16 +28,17 @@ pub(super) async fn execute(
     }
     for &StoredExtent { offset, len, chunk_from, .. } in &extents {
         let kept = part(&plain, chunk_from, len).ok_or_else(SessionError::wrong_reply)?;
-        let SealedPiece { piece, payload, .. } = new_piece(client, offset, kept).await?;
+        let SealedPiece { piece, payload, .. } = client.content().new_piece(offset, kept).await?;
         let (source, of) = (piece.source.clone(), Upload::digest([(first.chunk, chunk_from, len)].into_iter()));
         let merge = Op::Upload(Upload::Merge { ino, piece: Box::new(piece), of });
-        let mut result = client.call(merge, payload, &client.patience()).await.map(drop);
+        let request = Request::new(merge).with_payload(payload);
+        let mut result = client.requests().call(request, &client.patience()).await.map(drop);
         if let Source::Chunk(name) = source {
             // The client frees its copy of a chunk by itself only after a write.
             if result.is_ok() {
-                result = client.call(Op::Session(SessionOp::Sync), Bytes::new(), &client.patience()).await.map(drop);
+                result = client.requests().call(SessionOp::Sync, &client.patience()).await.map(drop);
             }
-            client.discard_chunk(&name);
+            client.content().discard_chunk(&name);
         }
         result?;
     }

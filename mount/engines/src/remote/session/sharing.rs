@@ -2,10 +2,12 @@
 
 use super::{Call, Cause, Output, Session, SessionError};
 use bytes::Bytes;
-use kfs_client::content::{SealedPiece, new_piece};
-use kfs_client::{AccountError, Client, ExtensionError};
+use kfs_client::content::SealedPiece;
+use kfs_client::{AccountError, Client, Request};
 use proto::chunk::{SealedValue, ValuePurpose};
-use proto::message::{AccountRefusal, Op, Refusal, Role, ShareInfo, StoredExtent, Upload, UserKey, UserName, WriteAt};
+use proto::message::{
+    AccountRefusal, Op, Refusal, Role, ShareChange, ShareInfo, StoredExtent, Upload, UserKey, UserName, WriteAt,
+};
 use proto::{Ino, Name, NamespaceId};
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +37,7 @@ pub enum ShareCall {
     },
     Accept(NamespaceId),
     /// Rewrites a file's extents of one chunk, unless they cover it. `inline` is the chunk, if it came with them.
-    Scrub {
+    Rechunk {
         ino: Ino,
         extents: Vec<StoredExtent>,
         inline: Option<Bytes>,
@@ -44,16 +46,7 @@ pub enum ShareCall {
     Confirm(NamespaceId, String),
     /// Verifies the key of a listed share.
     Fingerprint(Box<ShareInfo>),
-}
-
-#[derive(Serialize, Deserialize)]
-pub enum ShareOutput {
-    Done,
-    Shares(Vec<ShareInfo>),
-    Key(UserKey),
-    Value(SealedValue),
-    Scrubbed { is_rewritten: bool },
-    Fingerprint(String),
+    Amend(NamespaceId, ShareChange),
 }
 
 impl From<AccountError> for SessionError {
@@ -78,33 +71,22 @@ impl Session {
     }
 
     pub async fn shares(&self) -> Result<Vec<ShareInfo>, SessionError> {
-        let ShareOutput::Shares(shares) = self.sharing(ShareCall::List).await? else {
-            return Err(SessionError::wrong_reply());
-        };
-        Ok(shares)
+        output!(Shares, self.sharing(ShareCall::List).await?)
     }
 
     pub async fn create_share(&self, name: Name, origin: Ino) -> Result<ShareInfo, SessionError> {
-        match self.sharing(ShareCall::Create(name, origin)).await? {
-            ShareOutput::Shares(mut shares) => shares.pop().ok_or_else(SessionError::wrong_reply),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        let mut created = output!(Shares, self.sharing(ShareCall::Create(name, origin)).await?)?;
+        created.pop().ok_or_else(SessionError::wrong_reply)
     }
 
     /// A user's public key, or the caller's own.
     pub async fn user_key(&self, user: Option<UserName>) -> Result<UserKey, SessionError> {
-        let ShareOutput::Key(key) = self.sharing(ShareCall::Key(user)).await? else {
-            return Err(SessionError::wrong_reply());
-        };
-        Ok(key)
+        output!(Key, self.sharing(ShareCall::Key(user)).await?)
     }
 
     /// The fingerprint of a share's verified key.
     pub async fn share_fingerprint(&self, share: &ShareInfo) -> Result<String, SessionError> {
-        match self.sharing(ShareCall::Fingerprint(Box::new(share.clone()))).await? {
-            ShareOutput::Fingerprint(fingerprint) => Ok(fingerprint),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        output!(Fingerprint, self.sharing(ShareCall::Fingerprint(Box::new(share.clone()))).await?)
     }
 
     pub async fn decrypt_xattr(&self, value: SealedValue) -> Result<Bytes, SessionError> {
@@ -112,73 +94,48 @@ impl Session {
     }
 
     pub async fn encrypt(&self, purpose: ValuePurpose, plain: Bytes) -> Result<SealedValue, SessionError> {
-        match self.sharing(ShareCall::Encrypt { is_link: purpose == ValuePurpose::SymlinkTarget, plain }).await? {
-            ShareOutput::Value(value) => Ok(value),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        let is_link = purpose == ValuePurpose::SymlinkTarget;
+        output!(Value, self.sharing(ShareCall::Encrypt { is_link, plain }).await?)
     }
 
-    pub async fn sharing(&self, call: ShareCall) -> Result<ShareOutput, SessionError> {
-        let since = match call {
-            ShareCall::Confirm(..) | ShareCall::Fingerprint(_) => 6,
-            ShareCall::Accept(_) | ShareCall::Scrub { .. } => 5,
-            ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
-            _ => 0,
-        };
-        if !self.can_send(since) {
-            return Err(SessionError::failed("the mount runs an older kfs; mount again, or pass --brokers and --user"));
-        }
-        let Output::Share(output) = self.call(Call::Share(call)).await? else {
-            return Err(SessionError::wrong_reply());
-        };
-        Ok(output)
+    pub async fn sharing(&self, call: ShareCall) -> Result<Output, SessionError> {
+        self.call(Call::Share(call)).await
     }
 }
 
 pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, SessionError> {
-    Ok(Output::Share(match call {
-        ShareCall::List => ShareOutput::Shares(client.shares().await?),
-        ShareCall::Key(None) => ShareOutput::Key(client.own_key()),
-        ShareCall::Key(Some(user)) => ShareOutput::Key(client.user_key(&user).await?),
-        ShareCall::Create(name, origin) => ShareOutput::Shares(vec![client.create_share(&name, origin).await?]),
-        ShareCall::Grant(share, user, role) => {
-            client.grant_share(share, &user, role).await.map(|_| ShareOutput::Done)?
-        }
-        ShareCall::Revoke(share, user) => client.revoke_share(share, &user).await.map(|_| ShareOutput::Done)?,
-        ShareCall::Leave(share) => match client.leave_share(share).await {
-            Err(AccountError::Request(ExtensionError::Unsupported)) => {
-                return Err(SessionError::failed(
-                    "leaving needs machine version 3; upgrade all servers, or ask the owner to run `kfs unshare`",
-                ));
-            }
-            result => result.map(|()| ShareOutput::Done)?,
-        },
-        ShareCall::Rekey(share, epoch) => client.rekey_share(share, epoch).await.map(|_| ShareOutput::Done)?,
-        ShareCall::Accept(share) => client.accept_share_key(share).await.map(|()| ShareOutput::Done)?,
-        ShareCall::Confirm(share, key) => client.confirm_share_key(share, &key).await.map(|()| ShareOutput::Done)?,
-        ShareCall::Fingerprint(share) => ShareOutput::Fingerprint(client.share_keys(&share)?.fingerprint()),
-        ShareCall::Delete(share) => client.delete_share(share).await.map(|()| ShareOutput::Done)?,
-        ShareCall::Transfer(share, to) => match client.transfer_share(share, &to).await {
-            Err(AccountError::Request(ExtensionError::Unsupported)) => {
-                return Err(SessionError::failed("a transfer needs machine version 3; upgrade all servers"));
-            }
-            result => result.map(|()| ShareOutput::Done)?,
-        },
+    let account = client.account();
+    Ok(match call {
+        ShareCall::List => Output::Shares(account.shares().await?),
+        ShareCall::Key(None) => Output::Key(account.own_key()),
+        ShareCall::Key(Some(user)) => Output::Key(account.user_key(&user).await?),
+        ShareCall::Create(name, origin) => Output::Shares(vec![account.create_share(&name, origin).await?]),
+        ShareCall::Grant(share, user, role) => account.grant_share(share, &user, role).await.map(|_| Output::Done)?,
+        ShareCall::Revoke(share, user) => account.revoke_share(share, &user).await.map(|_| Output::Done)?,
+        ShareCall::Amend(share, change) => account.amend_share(share, &change).await.map(|_| Output::Done)?,
+        ShareCall::Leave(share) => account.leave_share(share).await.map(|()| Output::Done)?,
+        ShareCall::Rekey(share, epoch) => account.rekey_share(share, epoch).await.map(|_| Output::Done)?,
+        ShareCall::Accept(share) => account.accept_key(share, None).await.map(|()| Output::Done)?,
+        ShareCall::Confirm(share, key) => account.accept_key(share, Some(&key)).await.map(|()| Output::Done)?,
+        ShareCall::Fingerprint(share) => Output::Fingerprint(account.share_keys(&share)?.fingerprint()),
+        ShareCall::Delete(share) => account.delete_share(share).await.map(|()| Output::Done)?,
+        ShareCall::Transfer(share, to) => account.transfer_share(share, &to).await.map(|()| Output::Done)?,
         ShareCall::DecryptXattr(value) => {
             let plain = client.keys().open_value(ValuePurpose::Xattr, &value).map_err(SessionError::failed)?;
-            return Ok(Output::Plain(plain.into()));
+            Output::Plain(plain.into())
         }
         ShareCall::Encrypt { is_link, plain } => {
             let purpose = if is_link { ValuePurpose::SymlinkTarget } else { ValuePurpose::Xattr };
-            ShareOutput::Value(client.keys().seal_value(purpose, &plain))
+            Output::Value(client.keys().seal_value(purpose, &plain))
         }
-        ShareCall::Scrub { ino, extents, inline } => Box::pin(super::scrub::execute(client, ino, extents, inline))
+        ShareCall::Rechunk { ino, extents, inline } => Box::pin(super::rechunk::execute(client, ino, extents, inline))
             .await
-            .map(|is_rewritten| ShareOutput::Scrubbed { is_rewritten })?,
+            .map(|is_rewritten| Output::Rechunked { is_rewritten })?,
         ShareCall::Write { ino, offset, plain } => {
-            let SealedPiece { piece, payload, .. } = new_piece(client, offset, plain).await?;
+            let SealedPiece { piece, payload, .. } = client.content().new_piece(offset, plain).await?;
             let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
-            client.call(Op::Upload(write), payload, &client.patience()).await.map(|_| ShareOutput::Done)?
+            let request = Request::new(Op::Upload(write)).with_payload(payload);
+            client.requests().call(request, &client.patience()).await.map(|_| Output::Done)?
         }
-    }))
+    })
 }

@@ -101,7 +101,9 @@ impl Tree {
         is_outdated: bool,
     ) -> Result<Vec<Upload>, RemoteError> {
         let ino = copy.ino;
-        let wanted = self.xattrs(path, source).await?;
+        let mut wanted = self.xattrs(path, source).await?;
+        let source = &disarmed(source, ino);
+        wanted.retain(|name, _| !leaves_share(source, ino) || name.starts_with(b"user."));
         let present = to.xattrs(path, copy).await?;
         let is_foreign = source.ino.namespace() != ino.namespace();
         let surplus = present.keys().filter(|name| !wanted.contains_key(*name));
@@ -135,4 +137,18 @@ impl Tree {
         }
         Ok(changes)
     }
+}
+
+/// The attributes that a copy in the namespace of `to` may have. A share hides the setuid bits and device numbers that
+/// its members set, so a copy must not carry them out.
+pub(crate) fn disarmed(source: &Attr, to: Ino) -> Attr {
+    let allowed = if source.kind == FileKind::Dir { 0o3777 } else { 0o777 };
+    match leaves_share(source, to) {
+        true => Attr { mode: source.mode & allowed, rdev: 0, ..source.clone() },
+        false => source.clone(),
+    }
+}
+
+fn leaves_share(source: &Attr, to: Ino) -> bool {
+    source.ino.namespace().is_share() && source.ino.namespace() != to.namespace()
 }

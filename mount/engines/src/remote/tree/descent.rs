@@ -1,4 +1,4 @@
-//! Resolves a path within one namespace: with one request, or name by name if the servers or the relay are older.
+//! Resolves a path within one namespace: with one request, or name by name at [`MarkId::LEGACY`].
 
 use super::{ExtentPage, PAGE_EXTENTS, Tree};
 use crate::remote::session::SessionError;
@@ -6,7 +6,6 @@ use bytes::Bytes;
 use proto::chunk::SealedValue;
 use proto::message::{Attr, Extension, FileKind, MarkId, Op, Outcome, PathLookup, Refusal, View};
 use proto::{Ino, Name};
-use std::sync::atomic::Ordering;
 
 /// What to fetch of the file at the end of a path.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,21 +77,12 @@ impl Tree {
 
     /// Sends one request for the first of `names`. Returns how many it covers, and its reply.
     async fn look_up(&self, dir: Ino, names: &[Name], fetch: Fetch) -> (usize, Result<(Outcome, Bytes), SessionError>) {
-        if self.has_path_lookups() {
+        if self.mark.is_none_or(|mark| mark.id != MarkId::LEGACY) {
             let count = names.len().min(PathLookup::MAX_NAMES);
             let extents = if fetch == Fetch::Content && count == names.len() { PAGE_EXTENTS } else { 0 };
             let lookup = PathLookup::new(dir, names[..count].to_vec(), extents, self.mark);
-            match self.session.request(Extension::CARRIER, Some(Extension::Path(Box::new(lookup)))).await {
-                Err(SessionError::Refused(Refusal::NotUnderstood)) => {
-                    self.has_old_servers.store(true, Ordering::Relaxed)
-                }
-                reply => return (count, reply),
-            }
+            return (count, self.session.request(Extension::CARRIER, Some(Extension::Path(Box::new(lookup)))).await);
         }
         (1, self.send(Op::View(View::Lookup { dir, name: names[0].clone() })).await)
-    }
-
-    fn has_path_lookups(&self) -> bool {
-        self.mark.is_none_or(|mark| mark.id != MarkId::LEGACY) && !self.has_old_servers.load(Ordering::Relaxed)
     }
 }

@@ -7,7 +7,8 @@ use crate::remote::place::path_of;
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{Advised, RemoteError};
 use indicatif::BinaryBytes;
-use proto::message::{Op, Outcome, Refusal, Resource, ShareInfo, View};
+use kfs_client::reply::Statfs;
+use proto::message::{Op, Refusal, Resource, ShareInfo, View};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -35,11 +36,18 @@ impl Tree {
 
     async fn quota_advice(&self) -> Option<String> {
         let Session::Direct(home) = &self.session else { return None };
-        let mut sessions = BTreeMap::from([(home.own_key().name.to_string(), self.session.clone())]);
-        for (share, session) in self.opened_shares().await?.into_iter().filter(|(share, _)| !is_read_only(share)) {
-            sessions.insert(share.current_owner().to_string(), session);
-        }
+        let mut sessions = BTreeMap::from([(home.account().own_key().name.to_string(), self.session.clone())]);
         let mut parts = Vec::new();
+        for (share, session) in self.opened_shares().await?.into_iter().filter(|(share, _)| !is_read_only(share)) {
+            let (path, owner) = (path_of(&share), share.current_owner());
+            if share.limit_bytes.is_none() {
+                sessions.insert(owner.to_string(), session);
+            } else if let Some(free) = free_quota(&session).await {
+                parts.push(format!(
+                    "{path} has {free} free under its limit, which {owner} can raise with `kfs share --limit`"
+                ));
+            }
+        }
         for (owner, session) in sessions {
             parts.extend(free_quota(&session).await.map(|free| format!("{owner} has {free} free")));
         }
@@ -75,14 +83,14 @@ fn is_read_only(share: &ShareInfo) -> bool {
 async fn free_quota(session: &Session) -> Option<String> {
     let Session::Direct(client) = session else { return None };
     // Reservations count as used.
-    client.free_unused();
-    let (outcome, _) = session.request(Op::View(View::Statfs), None).await.ok()?;
-    let Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used } = outcome else { return None };
+    client.quota().free_unused();
+    let Statfs { bytes_total, bytes_used, inodes_total, inodes_used } =
+        session.ask(Op::View(View::Statfs), None).await.ok()?;
     let mut parts = Vec::new();
-    if client.is_limited(Resource::Bytes) {
+    if client.quota().is_limited(Resource::Bytes) {
         parts.push(format!("{} of {}", BinaryBytes(bytes_total.saturating_sub(bytes_used)), BinaryBytes(bytes_total)));
     }
-    if client.is_limited(Resource::Inodes) {
+    if client.quota().is_limited(Resource::Inodes) {
         parts.push(format!("{} of {inodes_total} inodes", inodes_total.saturating_sub(inodes_used)));
     }
     (!parts.is_empty()).then(|| parts.join(" and "))

@@ -2,18 +2,15 @@
 
 use super::{Descent, Fetch, Tree};
 use crate::remote::entry::OPENS_IN_FLIGHT;
-use crate::remote::place::{
-    ALIAS, Exit, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, may_link_to_share,
-};
+use crate::remote::place::{ALIAS, Exit, Place, SHARED, is_folder, is_own, is_visible, may_link_to_share};
 use crate::remote::session::{Cause, Failure, Session, SessionError};
-use crate::remote::{RemoteError, Visited, child, names, walk};
-use bytes::Bytes;
+use crate::remote::{RemoteError, child, names};
 use futures_util::future::{join_all, try_join, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::ProgressBar;
-use kfs_sys::text::shown;
-use proto::message::{Attr, FileKind, Listed, ShareInfo};
-use proto::mutex::lock;
+use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
+use proto::chunk::SealedValue;
+use proto::message::{Attr, Folder, Role, ShareInfo, When};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -27,6 +24,8 @@ pub struct OpenShares {
     has_started: AtomicBool,
     /// The visible shares of the last listing.
     listed: Mutex<Option<Arc<[ShareInfo]>>>,
+    /// Makes the many links of a walk wait for one listing.
+    relisting: tokio::sync::Mutex<()>,
 }
 
 impl Tree {
@@ -41,24 +40,20 @@ impl Tree {
         self.enter_place(path, self.place(path, &names[..names.len().saturating_sub(1)]).await?).await
     }
 
-    pub async fn enter_all(&self, paths: &[OsString]) -> anyhow::Result<Tree> {
-        let Some((first, others)) = paths.split_first() else { return Ok(self.clone()) };
-        let tree = self.enter(first).await?;
-        let mut trees = stream::iter(0..others.len()).map(|index| self.enter(&others[index])).buffered(OPENS_IN_FLIGHT);
-        for path in others {
-            let is_same = trees.try_next().await?.is_some_and(|other| other.entrance() == tree.entrance());
-            anyhow::ensure!(
-                is_same,
-                "{} and {} are not in the same share; run one command for each",
-                shown(first),
-                shown(path)
-            );
+    /// The tree that holds all of `paths`, or else this one.
+    pub async fn enter_all(&self, paths: &[OsString]) -> Result<Tree, RemoteError> {
+        let mut trees = stream::iter(0..paths.len()).map(|index| self.enter(&paths[index])).buffered(OPENS_IN_FLIGHT);
+        let Some(tree) = trees.try_next().await? else { return Ok(self.clone()) };
+        while let Some(other) = trees.try_next().await? {
+            if other.entrance() != tree.entrance() {
+                return Ok(self.clone());
+            }
         }
         Ok(tree)
     }
 
     pub async fn place(&self, path: &OsStr, names: &[Name]) -> Result<Place, RemoteError> {
-        let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(RemoteError::call(path))?;
+        let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(self.error_at(path))?;
         self.place_behind(exit, names).await.map_err(RemoteError::call(path))
     }
 
@@ -69,13 +64,13 @@ impl Tree {
         names: &[Name],
         fetch: Fetch,
     ) -> Result<(Tree, Descent), RemoteError> {
-        let (exit, in_home) = self.find_exit(names, fetch).await.map_err(RemoteError::call(path))?;
+        let (exit, in_home) = self.find_exit(names, fetch).await.map_err(self.error_at(path))?;
         let descend = async |tree: Tree| {
             let found = tree.descend(tree.root, names.get(tree.depth..).unwrap_or_default(), fetch).await?;
             Ok((tree, found))
         };
         // The server refuses this attempt if the user has lost the share. Only then is a new listing needed.
-        let listed = lock(&self.shares.listed).clone();
+        let listed = lock(&self.shares.listed).clone().filter(|_| !self.is_past());
         if let Some((exit, listed)) = exit.as_ref().zip(listed)
             && let Ok(Place::Share { share, depth }) = exit.place(names, &listed)
             && depth < names.len()
@@ -88,22 +83,22 @@ impl Tree {
         }
         let place = self.place_behind(exit, names).await.map_err(RemoteError::call(path))?;
         let tree = self.enter_place(path, place).await?;
-        match in_home.filter(|_| tree.entrance() == (Ino::root(self.root.namespace()), 0)) {
+        match in_home.filter(|_| tree.root == self.root) {
             Some(found) => Ok((tree, found)),
             None => descend(tree).await.map_err(self.error_at(path)),
         }
     }
 
-    /// Also returns the descent from the home's root, if one was needed.
+    /// Also returns the descent from this tree's root, if one was needed.
     async fn find_exit(&self, names: &[Name], fetch: Fetch) -> Result<(Option<Exit>, Option<Descent>), SessionError> {
-        if names.is_empty() || !self.reaches_shares() {
+        if names.len() <= self.depth || self.root.namespace().is_share() {
             return Ok((None, None));
         }
         // The first path needs no listing unless it enters a share, but a listing also pins the shares' keys.
         let is_first = !self.shares.has_started.swap(true, Ordering::Relaxed);
         let list = async { if is_first { self.list_shares().await.map(drop) } else { Ok(()) } };
-        let (found, ()) = try_join(self.descend(Ino::root(self.root.namespace()), names, fetch), list).await?;
-        Ok((Exit::of(&self.session, names, &found).await?, Some(found)))
+        let (found, ()) = try_join(self.descend(self.root, &names[self.depth..], fetch), list).await?;
+        Ok((Exit::of(self, names, &found).await?, Some(found)))
     }
 
     async fn place_behind(&self, exit: Option<Exit>, names: &[Name]) -> Result<Place, SessionError> {
@@ -114,23 +109,93 @@ impl Tree {
     /// The visible shares, or `None` if there are no shares at all.
     async fn list_shares(&self) -> Result<Option<Arc<[ShareInfo]>>, SessionError> {
         self.shares.has_started.store(true, Ordering::Relaxed);
-        let all = Box::pin(self.session.shares()).await?;
-        let visible = (!all.is_empty()).then(|| all.into_iter().filter(is_visible).collect());
-        lock(&self.shares.listed).clone_from(&visible);
-        Ok(visible)
+        let home = Tree::live(self.session.clone(), Ino::root(self.root.namespace()));
+        let all = Box::pin(home.shares()).await?;
+        let has_any = !all.is_empty();
+        let visible: Arc<[ShareInfo]> = all.into_iter().filter(is_visible).collect();
+        *lock(&self.shares.listed) = Some(Arc::clone(&visible));
+        Ok(has_any.then_some(visible))
+    }
+
+    /// The shares that can have a folder in this tree.
+    pub async fn own_shares(&self) -> Result<Vec<ShareInfo>, SessionError> {
+        let shares = if self.root.namespace().is_share() { None } else { self.list_shares().await? };
+        Ok(shares.unwrap_or_default().iter().filter(|share| is_own(share, self.root)).cloned().collect())
+    }
+
+    /// The share whose folder this inode is, or was at the tree's mark. This opens no share.
+    pub async fn folder_of(&self, path: &OsStr, link: &Attr) -> Result<Option<NamespaceId>, RemoteError> {
+        self.identify(path, link, None).await
+    }
+
+    /// [`Tree::folder_of`] for a listed entry, which may have come with its target.
+    pub(crate) async fn identify(
+        &self,
+        path: &OsStr,
+        link: &Attr,
+        target: Option<SealedValue>,
+    ) -> Result<Option<NamespaceId>, RemoteError> {
+        if !may_link_to_share(link) {
+            return Ok(None);
+        }
+        let shares = Box::pin(self.shares_for(link)).await.map_err(RemoteError::call(path))?;
+        let is_marked = link.folder_of().is_some() || link.mode == Folder::LINK_MODE;
+        if !is_marked && !shares.iter().any(|share| share.folder == Folder::At(link.ino)) {
+            return Ok(None);
+        }
+        let target = match Box::pin(self.target_of(link.ino, target)).await {
+            // A link that is gone or cannot be decrypted must not fail its directory.
+            Err(SessionError::Refused(_)) if !self.is_past() => return Ok(None),
+            Err(SessionError::Failed(Failure { cause: Cause::Unreadable, .. })) => return Ok(None),
+            target => target.map_err(self.error_at(path))?,
+        };
+        Ok(shares.iter().find(|share| is_folder(link, &target, share, self.is_past())).map(|share| share.namespace))
+    }
+
+    /// The last listing, unless the link shows that it is outdated.
+    async fn shares_for(&self, link: &Attr) -> Result<Arc<[ShareInfo]>, SessionError> {
+        let _turn = self.shares.relisting.lock().await;
+        let listed = lock(&self.shares.listed).clone().filter(|shares| match link.folder_of() {
+            Some(id) => shares.iter().any(|share| share.namespace == id),
+            None => self.is_past() || !shares.iter().any(|share| share.folder == Folder::At(link.ino)),
+        });
+        match listed {
+            Some(shares) => Ok(shares),
+            None => Ok(self.list_shares().await?.unwrap_or_default()),
+        }
     }
 
     pub async fn enter_place(&self, path: &OsStr, place: Place) -> Result<Tree, RemoteError> {
         match place {
             Place::Home => Ok(self.clone()),
             Place::Directory(_) => Err(RemoteError::OutsideShares { path: shown(path) }),
-            Place::Share { share, depth } => self.in_share(share.namespace, depth).await.map_err(|error| match error {
-                SessionError::Failed(why) if !matches!(why.cause, Cause::Transient) => {
-                    RemoteError::LockedShare { path: shown(path), why: SessionError::Failed(why) }
-                }
-                error => RemoteError::call(path)(error),
-            }),
+            Place::Share { share, depth } => self.enter_share(path, share.namespace, depth).await,
         }
+    }
+
+    /// [`Tree::in_share`] at this tree's time.
+    pub async fn enter_share(&self, path: &OsStr, share: NamespaceId, depth: usize) -> Result<Tree, RemoteError> {
+        let tree = self.in_share(share, depth).await.map_err(|error| match error {
+            SessionError::Failed(why) if !matches!(why.cause, Cause::Transient) => {
+                RemoteError::LockedShare { path: shown(path), why: SessionError::Failed(why) }
+            }
+            error => RemoteError::call(path)(error),
+        })?;
+        let Some(mark) = self.mark else { return Ok(tree) };
+        // The user's later snapshots do not cover a folder that another user owns now.
+        let is_given = |it: &ShareInfo| it.namespace == share && is_own(it, self.root) && it.role != Some(Role::Owner);
+        let is_given = lock(&self.shares.listed).as_ref().is_some_and(|listed| listed.iter().any(is_given));
+        let find = async |when: When| {
+            if !matches!(when, When::Snapshot(_)) {
+                tree.session.barrier().await.map_err(RemoteError::call(path))?;
+            }
+            tree.session.find_mark(when).await.map_err(RemoteError::call(path))
+        };
+        let mark = match Box::pin(find(self.in_shares().unwrap_or(When::Time(mark.time)))).await? {
+            None if is_given => Box::pin(find(When::Time(mark.time))).await?,
+            found => found,
+        };
+        Ok(tree.at(mark.ok_or_else(|| RemoteError::Expired { path: shown(path) })?))
     }
 
     /// A share, for paths whose first `depth` names lead to its root.
@@ -141,7 +206,7 @@ impl Tree {
             None => self.session.open_share(share).await?,
         };
         open.insert(share, session.clone());
-        Ok(Tree { depth, has_old_servers: Arc::clone(&self.has_old_servers), ..Tree::live(session, Ino::root(share)) })
+        Ok(Tree { depth, ..Tree::live(session, Ino::root(share)) })
     }
 
     /// Logs out, so that others need not wait for the sessions to expire. A mount ends a relayed session itself.
@@ -159,7 +224,7 @@ impl Tree {
 
     /// The name under which the root lists the shares, if there are any.
     pub async fn shares_entry(&self) -> Result<Option<Name>, RemoteError> {
-        if !self.reaches_shares() {
+        if self.is_past() || self.root.namespace().is_share() {
             return Ok(None);
         }
         let root = OsStr::new("/");
@@ -168,44 +233,14 @@ impl Tree {
         let exits = try_join_all(candidates.iter().map(|names| self.find_exit(names, Fetch::Attributes)));
         let (shares, exits) = try_join(self.list_shares(), exits).await.map_err(RemoteError::call(root))?;
         let Some(shares) = shares else { return Ok(None) };
-        for (mut names, (exit, _)) in candidates.into_iter().zip(exits) {
+        for (mut names, (exit, found)) in candidates.into_iter().zip(exits) {
             let place = exit.map(|exit| exit.place(&names, &shares)).transpose().map_err(RemoteError::call(root))?;
             if matches!(place, Some(Place::Directory(owners)) if !owners.is_empty()) {
-                return Ok(names.pop());
+                // A stored symlink of that name is listed already.
+                return Ok(names.pop().filter(|_| found.is_some_and(|found| found.missing > 0)));
             }
         }
         Ok(None)
-    }
-
-    pub async fn is_share_link(&self, attr: &Attr) -> Result<bool, RemoteError> {
-        let may_be = self.reaches_shares() && may_link_to_share(attr);
-        Ok(may_be && is_link_target(&self.readlink(attr.ino).await?))
-    }
-
-    /// Searches the whole tree for the primary links and their targets.
-    pub async fn primary_links(&self, progress: &ProgressBar) -> Result<Vec<(Ino, Bytes)>, RemoteError> {
-        let visit = |attr: Attr| async move {
-            let mut children = Vec::new();
-            let add = |Listed { attr, .. }: Listed| {
-                let is_primary = (attr.kind, attr.mode) == (FileKind::Symlink, PRIMARY_LINK_MODE);
-                children.extend((is_primary || attr.kind == FileKind::Dir).then_some(attr));
-            };
-            let link = match attr.kind {
-                FileKind::Dir => self.scan(attr.ino, add).await.map(|()| None),
-                _ => self.readlink(attr.ino).await.map(|target| Some((attr.ino, target))),
-            };
-            match link {
-                Err(RemoteError::NotFound { .. }) => Ok(Visited::leaf(None)),
-                link => link.map(|output| Visited { output, children }),
-            }
-        };
-        let mut found = Vec::new();
-        let add = |link: (Ino, Bytes)| {
-            found.push(link);
-            Ok(())
-        };
-        walk(vec![self.resolve(OsStr::new("/")).await?], progress, visit, add).await?;
-        Ok(found)
     }
 
     /// The root and its depth in paths. Trees for which both are equal resolve paths alike.
@@ -222,11 +257,5 @@ impl Tree {
     pub fn root_path(&self, path: &OsStr) -> Result<OsString, RemoteError> {
         let step = |above: OsString, name: &Name| child(&above, name);
         Ok(names(path)?.iter().take(self.depth).fold("/".into(), step))
-    }
-
-    /// Whether paths can lead from this tree into shares. Only the live home's can: a mark belongs to one namespace,
-    /// and shares do not nest.
-    fn reaches_shares(&self) -> bool {
-        self.mark.is_none() && !self.root.namespace().is_share()
     }
 }

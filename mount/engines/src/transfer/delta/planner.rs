@@ -8,7 +8,7 @@ use super::index::Index;
 use super::layout::{Extent, Layout, sorted_ids};
 use super::signature::{BlockTable, Chunker, Chunking, HashedBlock, Signature};
 use crate::remote::session::Session;
-use crate::transfer::extents::{ExtentId, end_of, holds};
+use crate::transfer::extents::{ExtentId, end_of};
 use bytes::Bytes;
 use kfs_client::Client;
 use proto::chunk::CHUNK_BYTES;
@@ -115,7 +115,7 @@ impl Planner {
     /// Returns all remaining segments, and passes over a hole. A file ends with a hole of length 0.
     pub fn skip(&mut self, len: u64) -> Vec<Segment> {
         self.cut(|chunker| chunker.skip(len));
-        // A file's last extent must not hide the end of its chunk, because a scrub does not download it to find out.
+        // A file's last extent must not hide the end of its chunk, because rechunking does not download it to find out.
         if let Some(last) = self.reuses.values_mut().next_back()
             && last.extent.end() == self.end
             && last.extent.chunk_from + last.extent.len < CHUNK_BYTES as u32
@@ -222,7 +222,7 @@ impl Planner {
             for old in basis.extents[first..].iter().take_while(|old| old.offset < limit && end_of(old) <= self.end) {
                 let before = self.reuses.range(..end_of(old)).next_back();
                 if before.is_none_or(|(_, reuse)| reuse.extent.end() <= old.offset)
-                    && holds(&self.client, old, &self.content(old.offset, end_of(old)))
+                    && self.client.content().holds(old, &self.content(old.offset, end_of(old)))
                 {
                     self.reuses.insert(old.offset, Reuse { is_accepted: true, ..basis.reuse(old.into(), old.offset) });
                 }

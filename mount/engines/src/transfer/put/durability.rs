@@ -5,11 +5,11 @@
 
 use crate::remote::session::SessionError;
 use anyhow::{Result, bail, ensure};
-use kfs_client::Client;
+use kfs_client::{Client, Request};
 use proto::Epoch;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Op, SessionOp};
+use proto::message::SessionOp;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,13 +36,13 @@ impl Durability {
 
     /// Waits for `chunks`, and for all changes that the client has seen.
     pub async fn wait(&self, mut chunks: Vec<ChunkName>) -> Result<()> {
-        let mut offset = self.client.known().seen.map(|seen| seen.offset);
+        let mut offset = self.client.requests().known().seen.map(|seen| seen.offset);
         self.unconfirmed.borrow_mut().extend(&chunks);
         let _turn = self.querying.lock().await;
         let mut progressed = Instant::now();
         loop {
             chunks.retain(|chunk| self.unconfirmed.borrow().contains(chunk));
-            offset = offset.or(self.client.known().seen.map(|seen| seen.offset));
+            offset = offset.or(self.client.requests().known().seen.map(|seen| seen.offset));
             if chunks.is_empty() && offset.is_some_and(|offset| offset < self.checkpointed.get()) {
                 return Ok(());
             }
@@ -84,7 +84,7 @@ impl Durability {
 }
 
 async fn ask(client: &Client, query: &Query) -> Result<(Epoch, Report), SessionError> {
-    let reply = client.call(Op::Session(SessionOp::Renew), query.encode(), &client.patience()).await?;
-    let too_old = || SessionError::failed("--move needs servers that report what is on disk; upgrade all servers");
-    Ok((reply.at.epoch, Report::decode(&reply.payload).ok_or_else(too_old)?))
+    let request = Request::from(SessionOp::Renew).with_payload(query.encode());
+    let reply = client.requests().call(request, &client.patience()).await?;
+    Ok((reply.at.epoch, Report::decode(&reply.payload).ok_or_else(SessionError::wrong_reply)?))
 }

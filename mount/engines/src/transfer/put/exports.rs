@@ -4,8 +4,8 @@
 //! filesystem, because servers often export a bind mount.
 
 use anyhow::{Result, bail};
+use kfs_base::escape::shown;
 use kfs_sys::mountinfo::{self, MountEntry};
-use kfs_sys::text::shown;
 use std::path::{Path, PathBuf};
 
 /// The table of `exportfs`, and the kernel's cache of the exports in recent use. Every user can normally read both.

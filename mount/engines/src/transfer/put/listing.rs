@@ -10,7 +10,7 @@ use crate::transfer::stream::{Stream, followed};
 use crate::transfer::unfinished::Unfinished;
 use crate::transfer::{Action, STANDARD, mtime_of, own_files};
 use anyhow::{Context, Result, bail, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::message::{Attr, AttrChange, FileKind, Refusal};
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
@@ -138,7 +138,7 @@ impl Put<'_> {
                 self.carry_dir_mode(&entry, &attr).await?;
                 self.add_tree(attr.ino, entry).await
             }
-            Some(attr) if self.remote.is_share_link(&attr).await? => {
+            Some(_) if self.remote.enter(&entry.target).await?.root != self.remote.root => {
                 self.command.shared.borrow_mut().push(entry);
                 Ok(())
             }
@@ -257,11 +257,13 @@ impl Put<'_> {
         };
         match existing {
             None => return Ok(Some((self.created(&dir.target, None), Entry { is_new: true, ..dir }))),
+            Some(attr) if attr.ino.namespace() != self.remote.root.namespace() => {
+                self.command.shared.borrow_mut().push(dir)
+            }
             Some(attr) if attr.kind == FileKind::Dir => {
                 self.carry_dir_mode(&dir, &attr).await?;
                 return Ok(Some((attr.ino, Entry { is_new: false, ..dir })));
             }
-            Some(attr) if self.remote.is_share_link(&attr).await? => self.command.shared.borrow_mut().push(dir),
             // With --move, the files would otherwise stay without a word.
             Some(_) if self.options.no_clobber && self.command.mover.is_none() => {}
             Some(_) => self.displace(dir, Refusal::NotDirectory)?,

@@ -14,8 +14,7 @@ use crate::transfer::upload::{Overwrite, Target};
 use crate::transfer::{Action, STANDARD, age_of, dir_of, with_path};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
-use kfs_client::content::inline_bytes;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::chunk::ChunkName;
 use proto::message::{Expected, Refusal};
 use proto::{Ino, Name};
@@ -147,7 +146,7 @@ async fn transfer(
             let uploaded =
                 put.send(&target, size, Some(&source.file), async || Ok(blocks.read()?), &allowance, bar).await?;
             // List the chunks first, because a consumer may remove the file as soon as it has its name.
-            let is_inline = old.is_none() && size <= inline_bytes(&put.uploader.client) as u64;
+            let is_inline = old.is_none() && size <= put.uploader.client.content().inline_bytes() as u64;
             let chunks = match uploaded.ino().filter(|_| !is_inline) {
                 Some(ino) => chunks_of(put, path, ino).await?,
                 None => Vec::new(),

@@ -9,7 +9,7 @@ use crate::report::Reporter;
 use crate::transfer::own_files::STATE_DIR;
 use crate::transfer::{dir_of, mtime_of};
 use anyhow::{Context, Result, bail, ensure};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
 use std::ffi::OsStr;

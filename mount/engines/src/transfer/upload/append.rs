@@ -3,16 +3,17 @@
 //! The file keeps its inode, because a mount that has it open would go on appending to a replaced one. So an upload
 //! with more extents than one write takes is appended in parts.
 
-use super::requests::entry;
 use super::{Overwrite, PRIVATE_MODE, Target, TemporaryFile, Uploaded, Uploader};
 use crate::remote::ExtentPage;
 use crate::remote::session::SessionError;
 use crate::transfer::extents::end_of;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use kfs_client::Request;
 use kfs_client::content::inline_piece;
+use kfs_client::reply::Extents;
 use proto::Ino;
-use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Outcome, Refusal, Upload, View, WriteAt};
+use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Refusal, Upload, View, WriteAt};
 
 /// Leaves one piece of a write for a final zero.
 const MAX_PART_EXTENTS: u32 = Upload::MAX_PIECES as u32 - 1;
@@ -62,9 +63,7 @@ impl Uploader {
     /// One write, so concurrent appends do not overwrite each other.
     async fn append_part(&self, tail: &TemporaryFile, from: u64, ino: Ino) -> Result<Part> {
         let view = View::Extents { ino: tail.attr.ino, from, limit: MAX_PART_EXTENTS };
-        let Outcome::Extents { attr, extents, end: is_last } = self.view(view).await? else {
-            bail!(SessionError::wrong_reply());
-        };
+        let Extents { attr, extents, end: is_last } = self.view(view).await?;
         // A cleanup empties the temporary file of a writer that has been idle for too long.
         ensure!(attr.nlink > 0, SessionError::Refused(Refusal::Stale));
         let content_end = extents.last().map_or(from, end_of);
@@ -73,7 +72,7 @@ impl Uploader {
         let mut pieces = ExtentPage { attr, extents, payload: Bytes::new(), next: None }.into_references();
         let mut payload = Bytes::new();
         if content_end < end {
-            let zero = self.client.keys().seal_content(&[0])?;
+            let zero = self.client.content().encrypt_now(&[0])?;
             pieces.push(inline_piece(&zero, end - 1, 1, 0));
             payload = zero.sealed;
         }
@@ -84,7 +83,7 @@ impl Uploader {
             self.attributes(ino).await?
         } else {
             let write = Upload::Write { ino, at: WriteAt::End, pieces, reserved: false };
-            entry(self.call(Op::Upload(write), payload).await?)?
+            self.ask(Request::new(Op::Upload(write)).with_payload(payload)).await?
         };
         // The file was replaced or removed since the lookup.
         ensure!(file.nlink > 0, SessionError::Refused(Refusal::Conflict));

@@ -6,6 +6,7 @@ use crate::transfer::delta::{Basis, Reuse};
 use crate::transfer::extents::end_of;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kfs_client::reply::Extents;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Op, Outcome, Range, StoredExtent, Upload, View};
 use proto::{Ino, Position};
@@ -20,7 +21,7 @@ pub async fn read_basis(requests: &Requests, ino: Ino) -> Result<Option<Basis>, 
     let (mut all, mut version) = (Vec::<StoredExtent>::new(), None);
     loop {
         let view = View::Extents { ino, from: all.last().map_or(0, end_of), limit: PAGE_EXTENTS };
-        let Some(Outcome::Extents { attr, extents, end }) = unless_refused(requests.view(view).await)? else {
+        let Some(Extents { attr, extents, end }) = unless_refused(requests.view(view).await)? else {
             return Ok(None);
         };
         let is_valid = |extent: &StoredExtent| (1..=CHUNK_BYTES).contains(&(extent.len as usize));
@@ -51,7 +52,7 @@ pub async fn clone_all(requests: &Requests, reuses: &[(Reuse, Bytes)], to: Ino) 
     }
     let (client, wait_limit) = (&requests.client, &requests.client.patience());
     let clone = |&(from, to_offset): &(Range, u64)| {
-        client.call_batched(Op::Upload(Upload::Clone { from, to, to_offset }), None, Bytes::new(), wait_limit)
+        client.requests().call_batched(Op::Upload(Upload::Clone { from, to, to_offset }), wait_limit)
     };
     for (reply, (run, _)) in join_all(runs.iter().map(clone)).await.into_iter().zip(&runs) {
         let outcome = unless_refused(reply.map(|reply| reply.outcome).map_err(SessionError::from))?;

@@ -5,7 +5,7 @@ use crate::remote::Entry;
 use crate::remote::session::SessionError;
 use anyhow::{Result, ensure};
 use indicatif::ProgressBar;
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Attr, AttrChange, FileKind, Range, Refusal};
 

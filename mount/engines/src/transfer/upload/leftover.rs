@@ -84,11 +84,7 @@ pub fn machine_tag() -> String {
 
 /// Whether another live process of this program has the id.
 fn is_sibling(pid: u32) -> bool {
-    let program = |pid: u32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (program, state) = stat.split_once('(')?.1.rsplit_once(") ")?;
-        (!state.starts_with('Z')).then(|| program.to_owned())
-    };
+    let program = |pid| kfs_sys::process::stat(pid).ok().filter(|stat| stat.state != 'Z').map(|stat| stat.comm);
     pid != std::process::id() && program(pid) == program(std::process::id())
 }
 

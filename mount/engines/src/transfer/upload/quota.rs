@@ -7,9 +7,9 @@ use super::requests::Requests;
 use crate::remote::session::SessionError;
 use crate::transfer::extents::{is_zero, next_data};
 use anyhow::{Result, bail};
-use bytes::Bytes;
+use kfs_client::reply::{Reserved, Statfs};
 use proto::chunk::CHUNK_BYTES;
-use proto::message::{Op, Outcome, Refusal, Resource, SessionOp, View};
+use proto::message::{Refusal, Resource, SessionOp, View};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -50,7 +50,7 @@ struct Measurement {
 impl QuotaCheck {
     /// Claims quota for a file, of which an interrupted upload has `stored_bytes`. A stream claims nothing.
     pub async fn claim(&self, requests: &Requests, file: Option<&File>, stored_bytes: u64) -> Result<Claim<'_>> {
-        let Some(file) = file.filter(|_| requests.client.is_limited(Resource::Bytes)) else {
+        let Some(file) = file.filter(|_| requests.client.quota().is_limited(Resource::Bytes)) else {
             return Ok(Claim { quota: self, bytes: 0 });
         };
         let (meta, started) = (file.metadata()?, Instant::now());
@@ -74,7 +74,7 @@ impl QuotaCheck {
 
     /// Checks a file that takes one request. It does not wait for running uploads.
     pub async fn check_small(&self, requests: &Requests, bytes: u64) -> Result<(), SessionError> {
-        if requests.client.is_limited(Resource::Bytes)
+        if requests.client.quota().is_limited(Resource::Bytes)
             && let Err(Measurement { free_bytes, refusal: Some(refusal), .. }) = self.try_claim(requests, bytes).await?
             && bytes > free_bytes
         {
@@ -104,10 +104,8 @@ impl QuotaCheck {
 
     async fn measure(&self, requests: &Requests, needed_bytes: u64) -> Result<Measurement, SessionError> {
         let began = Instant::now();
-        requests.client.free_unused();
-        let Outcome::Statfs { bytes_total, bytes_used, .. } = requests.view(View::Statfs).await? else {
-            return Err(SessionError::wrong_reply());
-        };
+        requests.client.quota().free_unused();
+        let Statfs { bytes_total, bytes_used, .. } = requests.view(View::Statfs).await?;
         let (mut free_bytes, mut refusal, claimed) = (bytes_total.saturating_sub(bytes_used), None, self.claimed());
         if needed_bytes + claimed > free_bytes {
             // `Statfs` also reflects the server's disk, where expiring history can still free space.
@@ -144,10 +142,10 @@ async fn free_quota(requests: &Requests) -> Result<u64, SessionError> {
     let client = &requests.client;
     let [granted, returned] = [(1, u64::MAX), (0, 0)].map(|(need, extra)| {
         let reserve = SessionOp::Reserve { of: Resource::Bytes, keep: 0, need, extra, part: false };
-        client.submit(Op::Session(reserve), Bytes::new())
+        client.requests().submit(reserve)
     });
-    let (granted, _) = client.wait(async { tokio::join!(granted, returned) }, &client.patience()).await?;
-    let Outcome::Reserved { amount, .. } = granted?.outcome else { return Err(SessionError::wrong_reply()) };
+    let (granted, _) = client.requests().wait(async { tokio::join!(granted, returned) }, &client.patience()).await?;
+    let Reserved { amount, .. } = granted?.typed()?.outcome;
     Ok(amount.saturating_sub(1).saturating_mul(EXTRA_PART))
 }
 

@@ -1,14 +1,14 @@
 //! Single requests of uploads, with typed results.
 
 use super::Overwrite;
+use crate::remote::new_inode;
 use crate::remote::session::SessionError;
-pub(super) use crate::remote::session::entry;
 use bytes::Bytes;
-use kfs_client::Client;
+use kfs_client::reply::{Renamed, ReplyType};
+use kfs_client::{Client, Request};
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    Attr, AttrChange, Expected, Extension, FileKind, NewInode, Op, Outcome, Owner, Range, Refusal, RenameHow, Upload,
-    View,
+    Attr, AttrChange, Expected, Extension, FileKind, NewInode, Op, Outcome, Range, Refusal, RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
 
@@ -26,7 +26,7 @@ impl Requests {
         link: Option<&[u8]>,
     ) -> Result<Attr, SessionError> {
         let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
-        entry(self.change(Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } }).await?)
+        self.ask(Op::Upload(Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } })).await
     }
 
     pub async fn rename(
@@ -37,16 +37,13 @@ impl Requests {
     ) -> Result<Attr, SessionError> {
         let how = if matches!(overwrite, Overwrite::Never) { RenameHow::NoReplace } else { RenameHow::Replace };
         let rename = Upload::Rename { from_dir, from, to_dir, to, how };
-        let outcome = match overwrite {
-            Overwrite::Only(expected) => self.call_checked(Op::Upload(rename), expected).await?,
-            _ => self.change(rename).await?,
-        };
-        let Outcome::Renamed { moved, .. } = outcome else { return Err(SessionError::wrong_reply()) };
-        Ok(moved)
+        let check = if let Overwrite::Only(expected) = overwrite { Some(Extension::Checked(expected)) } else { None };
+        Ok(self.ask::<Renamed>(Request::new(Op::Upload(rename)).with_modifier(check)).await?.moved)
     }
 
     pub async fn call_checked(&self, op: Op, expected: Expected) -> Result<Outcome, SessionError> {
-        Ok(self.client.call_extended(op, Extension::Checked(expected), &self.client.patience()).await?.outcome)
+        let request = Request::new(op).with_modifier(Extension::Checked(expected));
+        Ok(self.client.requests().call(request, &self.client.patience()).await?.outcome)
     }
 
     pub async fn set_attributes(&self, ino: Ino, change: AttrChange) -> Result<(), SessionError> {
@@ -57,13 +54,13 @@ impl Requests {
     }
 
     pub async fn attributes(&self, ino: Ino) -> Result<Attr, SessionError> {
-        entry(self.view(View::Getattr { ino }).await?)
+        self.view(View::Getattr { ino }).await
     }
 
     pub(super) async fn lookup(&self, dir: Ino, name: Name) -> Result<Option<Attr>, SessionError> {
         match self.view(View::Lookup { dir, name }).await {
             Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
-            found => entry(found?).map(Some),
+            found => found.map(Some),
         }
     }
 
@@ -80,8 +77,12 @@ impl Requests {
         Ok(())
     }
 
-    pub(super) async fn view(&self, view: View) -> Result<Outcome, SessionError> {
-        self.call(Op::View(view), Bytes::new()).await
+    pub(super) async fn view<T: ReplyType>(&self, view: View) -> Result<T, SessionError> {
+        self.ask(view).await
+    }
+
+    pub(super) async fn ask<T: ReplyType>(&self, request: impl Into<Request>) -> Result<T, SessionError> {
+        Ok(self.client.requests().ask(request, &self.client.patience()).await?)
     }
 
     pub(super) async fn change(&self, upload: Upload) -> Result<Outcome, SessionError> {
@@ -89,12 +90,6 @@ impl Requests {
     }
 
     pub(super) async fn call(&self, op: Op, payload: Bytes) -> Result<Outcome, SessionError> {
-        Ok(self.client.call(op, payload, &self.client.patience()).await?.outcome)
+        Ok(self.client.requests().call(Request::new(op).with_payload(payload), &self.client.patience()).await?.outcome)
     }
-}
-
-/// Describes a new inode that belongs to the namespace's owner.
-pub(super) fn new_inode(kind: FileKind, mode: u32) -> NewInode {
-    let (uid, gid) = (Owner::Namespace, Owner::Namespace);
-    NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false }
 }

@@ -10,8 +10,9 @@ use crate::remote::session::SessionError;
 use crate::transfer::{ResumeKey, is_generated};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use proto::message::{Attr, AttrChange, Delete, FileKind, Listed, Op, Outcome, Resource, View};
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
+use kfs_client::reply::Statfs;
+use proto::message::{Attr, AttrChange, Delete, FileKind, Listed, Listing, Op, Outcome, Resource, View};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -138,12 +139,10 @@ impl Temporaries {
 
     /// The free and the total bytes, if there is a quota.
     pub(super) async fn space(&self) -> Option<(u64, u64)> {
-        if !self.requests.client.is_limited(Resource::Bytes) {
+        if !self.requests.client.quota().is_limited(Resource::Bytes) {
             return None;
         }
-        let Ok(Outcome::Statfs { bytes_total, bytes_used, .. }) = self.requests.view(View::Statfs).await else {
-            return None;
-        };
+        let Statfs { bytes_total, bytes_used, .. } = self.requests.view(View::Statfs).await.ok()?;
         Some((bytes_total.saturating_sub(bytes_used), bytes_total))
     }
 
@@ -166,11 +165,11 @@ impl Temporaries {
     async fn list(&self, dir: Ino) -> Result<Vec<(Listed, Leftover)>, SessionError> {
         let interruptions = self.state().interruptions;
         let page = View::Readdir { dir, after: None, limit: LISTED_ENTRIES };
-        let page = self.requests.view(page).await;
+        let page = self.requests.view::<Listing>(page).await;
         if matches!(page, Err(SessionError::Refused(_))) {
             self.state().other_dirs.remove(&dir);
         }
-        let Outcome::Listing(page) = page? else { return Err(SessionError::wrong_reply()) };
+        let page = page?;
         let found = page.entries.into_iter().filter_map(|entry| self.leftover(&entry).map(|found| (entry, found)));
         let found = Vec::from_iter(found);
         if found.iter().any(|(_, leftover)| leftover.is_own) {
@@ -197,7 +196,7 @@ impl Temporaries {
             }
         };
         let _ = timeout(limit, remove).await;
-        self.requests.client.free_unused();
+        self.requests.client.quota().free_unused();
     }
 
     fn note_resumable(&self, dir: Ino) {

@@ -6,13 +6,14 @@ use super::quota::Claim;
 use super::requests::Requests;
 use crate::remote::session::SessionError;
 use crate::transfer::delta::{Extent, Layout, Locator, Planner, Reuse, Segment};
-use crate::transfer::extents::{end_of, holds, is_zero};
+use crate::transfer::extents::{end_of, is_zero};
 use crate::transfer::flow::Allowance;
 use anyhow::Result;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use indicatif::ProgressBar;
-use kfs_client::content::{SealedPiece, Started, new_piece, start};
+use kfs_client::content::{SealedPiece, Started, start};
+use kfs_client::reply::Extents;
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
 use proto::log::Topic;
@@ -170,7 +171,9 @@ impl<'a> Writer<'a> {
             match segment {
                 Segment::Known(reuse, plain) => self.uncloned.push((reuse, plain)),
                 Segment::New { offset, plain } => match self.next_earlier(offset).await? {
-                    Some(extent) if extent.offset == offset && holds(&self.requests.client, &extent, &plain) => {
+                    Some(extent)
+                        if extent.offset == offset && self.requests.client.content().holds(&extent, &plain) =>
+                    {
                         self.progress.inc(extent.len.into());
                         self.extents.push(Extent::from(&extent));
                     }
@@ -215,7 +218,7 @@ impl<'a> Writer<'a> {
         self.allowance.announce(&client, Topic::Chunks, plain.len());
         self.uploads.push_back(tokio::spawn(async move {
             turn.await;
-            Ok(new_piece(&client, offset, plain).await?)
+            Ok(client.content().new_piece(offset, plain).await?)
         }));
         while self.uploads.len() >= self.window() {
             self.complete_one().await?;
@@ -230,9 +233,7 @@ impl<'a> Writer<'a> {
         }
         if self.earlier.is_empty() && self.has_more_earlier {
             let view = View::Extents { ino: self.ino, from: offset, limit: Upload::MAX_PIECES as u32 };
-            let Outcome::Extents { extents, end, .. } = self.requests.view(view).await? else {
-                return Err(SessionError::wrong_reply());
-            };
+            let Extents { extents, end, .. } = self.requests.view(view).await?;
             (self.earlier, self.has_more_earlier) = (extents.into(), !end);
         }
         Ok(self.earlier.front().cloned())
@@ -297,7 +298,8 @@ impl<'a> Writer<'a> {
     /// than that, so that no chunk waits for a later one.
     fn window(&self) -> usize {
         let client = &self.requests.client;
-        self.allowance.window(client.uploads_at_once().min(client.window_bytes() as usize / 2 / CHUNK_BYTES))
+        self.allowance
+            .window(client.content().uploads_at_once().min(client.content().window_bytes() as usize / 2 / CHUNK_BYTES))
     }
 }
 
@@ -308,7 +310,7 @@ impl Drop for Writer<'_> {
         let uploaded = self.uploads.drain(..).filter_map(|upload| Some(upload.now_or_never()?.ok()?.ok()?.piece));
         for piece in uploaded.chain(self.pieces.drain(..)) {
             if let Source::Chunk(name) = piece.source {
-                self.requests.client.discard_chunk(&name);
+                self.requests.client.content().discard_chunk(&name);
             }
         }
     }

@@ -128,7 +128,7 @@ pub fn inside(disk: &Disk, file: &Path) -> Option<RelPath> {
 }
 
 fn read_line(file: &Path) -> Option<String> {
-    Some(disk::open(file).and_then(|file| proto::text::read(file, MAX_LINK_BYTES)).ok()?.trim().to_owned())
+    Some(disk::open(file).and_then(|file| kfs_base::text::read(file, MAX_LINK_BYTES)).ok()?.trim().to_owned())
 }
 
 /// A submodule's repository may not have arrived yet.

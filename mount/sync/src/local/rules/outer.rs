@@ -6,7 +6,7 @@ use crate::local::git::Repository;
 use crate::model::{GIT_IGNORE_FILE, RelPath};
 use anyhow::{Context, Result};
 use gix_ignore::glob::pattern::{Case, Mode};
-use kfs_sys::text::shown;
+use kfs_base::escape::shown;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::Path;

@@ -33,7 +33,7 @@ fn run_and_scan(script: &str, folder: &str) -> [BTreeSet<RelPath>; 2] {
 fn ignore_files_may_have_a_bom_and_crlf() {
     let text = "\u{feff}*.o\r\n!keep.o\r\n/build/\r\n.env\r\n";
     for bytes in [text.as_bytes().to_vec(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
-        let rules = rules("d", &*proto::text::decode(&bytes).unwrap(), RuleKind::Kfsignore, Syntax::Git);
+        let rules = rules("d", &*kfs_base::text::decode(&bytes).unwrap(), RuleKind::Kfsignore, Syntax::Git);
         let excludes = |path: &str| rules.excludes(&path.into(), true);
         assert_eq!(["d/x/a.o", "d/build", "d/.env"].map(excludes), [true; 3]);
         assert_eq!(["d/keep.o", "d/x/build", "a.o"].map(excludes), [false; 3]);

@@ -7,10 +7,11 @@ use crate::model::{Items, RelPath, Side};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
 use anyhow::Result;
-use kfs_engines::remote::{Tree, session::Session};
+use kfs_client::reply::Xattrs;
+use kfs_engines::remote::Tree;
 use proto::Ino;
 use proto::chunk::ValuePurpose;
-use proto::message::{AttrChange, FeedRequest, FeedResponse, Op, Outcome, Upload, View, XattrHow};
+use proto::message::{AttrChange, FeedRequest, FeedResponse, Op, Upload, View, XattrHow};
 use std::collections::BTreeSet;
 
 const XATTR: &[u8] = b"user.kfs.confirmed-deletions";
@@ -37,7 +38,7 @@ impl Deliberate {
         let deleted =
             Vec::from_iter(deletions.filter_map(|it| Some((&it.path, items[&it.path].before(Side::Remote)?))));
         let files = deleted.iter().filter(|(_, node)| !node.is_dir()).map(|(_, node)| node.ino());
-        let record = async { if deleted.is_empty() { Ok(Ranges::new()) } else { read(&home(remote)).await } };
+        let record = async { if deleted.is_empty() { Ok(Ranges::new()) } else { read(&remote.home()).await } };
         let (restored, ranges) = tokio::try_join!(deleted_by_restore(files.collect(), remote), record)?;
         let is_recorded = |ino: u64| ranges.iter().any(|(first, last)| (*first..=*last).contains(&ino));
         let is_confirmed = |path: &RelPath| {
@@ -57,9 +58,12 @@ impl Deliberate {
     /// Notes the deletions that the user has confirmed, and that run now. A directory stands for its content.
     pub fn confirm(&mut self, items: &Items, paths: &BTreeSet<&RelPath>) {
         // A share's files are the members' too, so each machine asks before it deletes its copy of a whole share.
-        let is_share =
-            |dir: RelPath| paths.contains(&dir) && items[&dir].base.as_ref().is_some_and(|it| it.share().is_some());
-        let old = |path: &&RelPath| items[*path].before(Side::Remote).filter(|_| !path.ancestry().any(is_share));
+        // The directories above a share with members stay, so their record would cover later deletions too.
+        let is_share = |dir: &RelPath| items[dir].base.as_ref().is_some_and(|it| it.share().is_some());
+        let shares = BTreeSet::from_iter(paths.iter().copied().filter(|dir| is_share(dir)).cloned());
+        let is_private = |path: &&RelPath| !path.is_within_any(&shares) && !path.has_below(&shares);
+        let paths = BTreeSet::from_iter(paths.iter().copied().filter(is_private));
+        let old = |path: &&RelPath| items[*path].before(Side::Remote);
         let (inner, tops): (Vec<_>, Vec<_>) = paths.iter().partition(|path| paths.contains(&path.parent()));
         let dirs = inner.into_iter().filter_map(old).filter(|node| node.is_dir()).take(MAX_INNER_DIRS);
         self.unrecorded.extend(tops.into_iter().filter_map(old).chain(dirs).map(|node| node.id.ino));
@@ -68,7 +72,7 @@ impl Deliberate {
     /// Tells the user's other machines. Without the record, they only ask again.
     pub async fn record(&mut self, remote: &Namespaces, root: Option<Ino>) {
         if let Some(ino) = root.filter(|_| !self.unrecorded.is_empty())
-            && write(&home(remote), &self.unrecorded).await.is_ok()
+            && write(&remote.home(), &self.unrecorded).await.is_ok()
         {
             self.unrecorded.clear();
             // The machines that are already holding these deletions scan again.
@@ -83,23 +87,16 @@ async fn deleted_by_restore(files: BTreeSet<Ino>, remote: &Namespaces) -> Result
     let namespaces = files.chunk_by(|one, next| one.namespace() == next.namespace());
     for files in namespaces.flat_map(|files| files.chunks(FeedRequest::MAX_FILES)) {
         let request = FeedRequest::DeletedByRestore { files: files.to_vec() };
-        if let Some(FeedResponse::Files(deleted)) = remote.of(files[0]).client.query_feed(request).await? {
+        if let FeedResponse::Files(deleted) = remote.of(files[0]).client.requests().query_feed(request).await? {
             found.extend(deleted);
         }
     }
     Ok(found)
 }
 
-fn home(remote: &Namespaces) -> Tree {
-    let client = remote.top.client.home();
-    Tree::live(Session::Direct(client.clone()), client.root())
-}
-
 /// A damaged record counts as empty.
 async fn read(home: &Tree) -> Result<Ranges> {
-    let Outcome::Xattrs(all) = home.call("/".as_ref(), Op::View(View::Xattrs { ino: home.root })).await? else {
-        return Ok(Ranges::new());
-    };
+    let all: Xattrs = home.ask("/".as_ref(), Op::View(View::Xattrs { ino: home.root })).await?;
     let Some((_, value)) = all.into_iter().find(|(name, _)| name.as_slice() == XATTR) else { return Ok(Ranges::new()) };
     Ok(proto::msgpack::decode(&home.session.decrypt_xattr(value).await.unwrap_or_default()).unwrap_or_default())
 }

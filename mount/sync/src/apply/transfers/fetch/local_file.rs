@@ -4,7 +4,7 @@ use crate::local::{Disk, disk};
 use crate::model::{Content, RelPath, hash};
 use kfs_client::Client;
 use kfs_engines::transfer::delta::Locator;
-use kfs_engines::transfer::extents::{extent_id, holds, read_extent};
+use kfs_engines::transfer::extents::{extent_id, read_extent};
 use kfs_engines::transfer::read_chunk;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::StoredExtent;
@@ -33,7 +33,7 @@ impl LocalFile {
         let offset = if is_unmoved { Some(extent.offset) } else { self.locator.find(extent) };
         offset
             .and_then(|offset| self.read_synced(&file, offset, extent.len as usize))
-            .or_else(|| read_extent(&file, extent).filter(|plain| holds(client, extent, plain)))
+            .or_else(|| read_extent(&file, extent).filter(|plain| client.content().holds(extent, plain)))
     }
 
     /// A range of the synced version, if the file still has it.

@@ -1,0 +1,74 @@
+//! Kills the first `kfs share` of a folder after each of its round trips.
+
+use super::cluster::{Cluster, ROUND_TRIP_MS, simulate};
+use super::link::{Gate, Link};
+use super::users::{User, grant_to_bob, replace};
+use anyhow::Result;
+use kfs_engines::history::original;
+use kfs_engines::remote::{Remote, Tree, join};
+use kfs_engines::report::Silent;
+use kfs_engines::shares::{folder, members};
+use std::ffi::OsStr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+const FOREVER_MS: i64 = 1 << 32;
+
+#[test]
+fn a_first_share_that_is_killed_at_any_step_loses_nothing() {
+    let finishes = |round_trips: &i64| {
+        println!("a kill after {round_trips} round trips");
+        simulate(0, async |dir: &Path| kill_and_repeat(dir, *round_trips).await).unwrap()
+    };
+    let needed = (1..100).find(finishes).expect("the command ends");
+    assert!(needed > 10, "only {needed} steps were tried");
+}
+
+/// Returns whether the command has finished before the kill.
+async fn kill_and_repeat(dir: &Path, round_trips: i64) -> Result<bool> {
+    let cluster = Cluster::from_template(dir).await?;
+    let alice = cluster.connect(User::Alice).await?;
+    let path = OsStr::new("/t");
+    alice.mkdir(OsStr::new("/t/sub"), true, 0o755).await?;
+    replace(&alice, OsStr::new("/t/edited"), b"one").await?;
+    replace(&alice, OsStr::new("/t/sub/kept"), b"kept").await?;
+
+    let link = Link::new(Arc::clone(&cluster.log), Gate::default(), ROUND_TRIP_MS / 2);
+    let killed = Remote::connect(cluster.login(User::Alice, link.connect())).await?;
+    let grant = grant_to_bob(dir);
+    let lifetime = Duration::from_millis((round_trips * ROUND_TRIP_MS) as u64);
+    let ended = tokio::time::timeout(lifetime, Box::pin(members::grant(&killed, path, &grant, &Silent))).await;
+    let has_finished = ended.ok().transpose()?.is_some();
+    link.stall(FOREVER_MS);
+    drop(killed);
+
+    let alice = cluster.connect(User::Alice).await?;
+    assert_eq!(contents(&alice, path).await?, "one kept");
+    replace(&*alice.enter(path).await?, OsStr::new("/t/edited"), b"two").await?;
+    let (share, _) = Box::pin(members::grant(&alice, path, &grant, &Silent)).await?;
+    assert_eq!(contents(&alice, path).await?, "two kept");
+    assert_eq!(contents(&*cluster.connect(User::Bob).await?, OsStr::new("/Shared/alice/t")).await?, "two kept");
+
+    let shares = alice.shares().await?;
+    let listed = Vec::from_iter(shares.iter().filter(|listed| listed.name == share.name));
+    assert_eq!(listed.len(), 1);
+    assert_eq!(folder::path(&alice, listed[0]).await?.as_deref(), Some(path));
+    assert_eq!(original::leftover(&alice, listed[0]).await?, None);
+    Ok(has_finished)
+}
+
+async fn contents(home: &Tree, folder: &OsStr) -> Result<String> {
+    let mut texts = Vec::new();
+    for name in ["edited", "sub/kept"] {
+        let file = home.open(&join(folder, name.as_ref())).await?;
+        let mut text = Vec::new();
+        let append = |_, block: &[u8]| {
+            text.extend_from_slice(block);
+            Ok(())
+        };
+        file.tree.read_file(&file.path, &file.attr, append).await?;
+        texts.push(String::from_utf8(text)?);
+    }
+    Ok(texts.join(" "))
+}
