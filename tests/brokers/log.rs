@@ -3,7 +3,7 @@
 
 use harness::broker::Broker;
 use harness::kafka::Kafka;
-use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics};
+use kfs_kafka::{KafkaLog, KafkaSettings, create_topics, missing_topics};
 use proto::log::{Consumer, Log, LogError, MAX_RECORD_BYTES, Record, Start, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
@@ -148,7 +148,11 @@ fn changed_topic_settings_are_detected() {
     let settings =
         KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), harness::run::unique_prefix()) };
     create_topics(&settings).expect("topics can be created");
-    assert_eq!(mending_commands(&settings), Vec::<String>::new());
+    let commands = || {
+        let issues = kfs_kafka::admin::audit::check(&settings).expect("Kafka answers");
+        Vec::from_iter(issues.into_iter().map(|issue| issue.fix).filter(|fix| fix.contains("--alter")))
+    };
+    assert_eq!(commands(), Vec::<String>::new());
     let admin: AdminClient<_> =
         ClientConfig::new().set("bootstrap.servers", kafka.bootstrap()).create().expect("the settings are right");
     let name = settings.topic_name(Topic::Requests);
@@ -159,12 +163,11 @@ fn changed_topic_settings_are_detected() {
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let outcome = runtime.block_on(admin.alter_configs(&[changed], &AdminOptions::new())).expect("Kafka answers");
     assert!(outcome.iter().all(Result::is_ok), "{outcome:?}");
-    let commands = mending_commands(&settings);
+    let commands = commands();
     // `alter_configs` reset the unlisted settings to Kafka's defaults.
-    assert_eq!(commands.len(), 1, "{commands:?}");
-    assert!(commands[0].contains(&name), "{commands:?}");
+    assert!(commands.iter().all(|command| command.contains(&name)), "{commands:?}");
     for corrected in ["compression.type=uncompressed", "retention.ms=15552000000", "max.message.bytes=1048588"] {
-        assert!(commands[0].contains(corrected), "{corrected}: {commands:?}");
+        assert!(commands.iter().any(|command| command.contains(corrected)), "{corrected}: {commands:?}");
     }
 }
 

@@ -120,8 +120,6 @@ fn the_fstab_account_uses_its_own_login() {
         mkdir docs; cd docs; echo one >file
         says online as 54321 kfs status .
         mkdir site; kfs share site fstab-member; as 54321 kfs flush .
-        rm -r site; mkdir site; fails 'kfs share --adopt /docs/site' as 54321 kfs flush .
-        rmdir site; as 54321 kfs flush .
         fails 'kfs login fstab-account@' as 54321 kfs versions file
         as 54321 kfs login --user fstab-account --password-file - <"$passwords/fstab-account.password"
         says current as 54321 kfs versions file

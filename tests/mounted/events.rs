@@ -313,13 +313,12 @@ fn events_arrive_below_other_owners_directories_with_acls() {
 
 #[test]
 fn a_share_gives_events_to_its_owner_and_to_a_reader() {
-    let (owner, reader) =
-        (User::with_options("evowner", "notify,share_links"), User::with_options("evreader", "notify"));
+    let [owner, reader] = ["evowner", "evreader"].map(|name| User::with_options(name, "notify"));
     owner.run("mkdir -p work/team; kfs share work/team evreader", &[]);
-    let with_dirs = mount_with("evowner", &owner.state, "", "notify,share_dirs");
-    let places = [(&owner.mount, "work/team/"), (&with_dirs, "work/team/"), (&reader.mount, "Shared/evowner/team/")];
+    let second = mount_with("evowner", &owner.state, "", "notify");
+    let places = [(&owner.mount, "work/team/"), (&second, "work/team/"), (&reader.mount, "Shared/evowner/team/")];
     let mut watchers = places.map(|(mount, dir)| (Watcher::inotifywait(mount, &format!("-e close_write {dir}")), dir));
-    for (writer, name) in [(&owner.mount, "one"), (&with_dirs, "two"), (&owner.mount, "three")] {
+    for (writer, name) in [(&owner.mount, "one"), (&second, "two"), (&owner.mount, "three")] {
         sh(writer.path(), &format!("echo 1 > work/team/{name}"), &[]).unwrap();
         watchers.iter_mut().for_each(|(watcher, dir)| watcher.sees(&[&format!("CLOSE {dir}{name}")]));
     }

@@ -1,8 +1,11 @@
 //! The behaviour that `mount/docs/spec/sharing.md` specifies.
 
-mod displaced;
+mod adoption;
+mod comparison;
 mod first_share;
+mod folders;
 pub mod members;
-mod share_dirs;
 mod share_history;
+mod shared_dir;
 pub mod shares;
+mod team;

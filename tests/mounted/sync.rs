@@ -177,8 +177,8 @@ fn ignored_and_shared_paths_are_never_deletions() {
     user.fails("sync a --once", "cannot sync team: its share was deleted");
     user.pair(&["b"]);
     assert_eq!(user.kfs("ls /s").finish().unwrap().text(), ".kfs-moved-1\n.kfsignore\nold.log\nteam\n");
-    assert_eq!(user.sh("ls a/team; ls -A b"), "file\n.kfs\n.kfsignore\nsecret.log\n");
-    assert_eq!(["a", "b"].map(|folder| user.status(folder)["skipped"]["count"].clone()), [1, 1]);
+    assert_eq!(user.sh("ls a/team; ls -A b"), "file\n.kfs\n.kfsignore\nsecret.log\nteam\n");
+    assert_eq!(["a", "b"].map(|folder| user.status(folder)["skipped"]["count"].clone()), [1, 0]);
 }
 
 #[test]

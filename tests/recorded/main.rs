@@ -24,7 +24,7 @@ async fn assert_replays(recording: &Recording) {
     recording.unpack(&data).expect("unpacks");
     assert!(recording.replayed(&data).expect("replays") == recording.states);
     assert!(recording.replayed_from(&data).expect("replays") == recording.states);
-    recording.verify_resume(&data).await.expect("goes on");
+    recording.verify_resume(&data, &scratch.join("standby")).await.expect("goes on");
 }
 
 #[tokio::test(flavor = "multi_thread")]

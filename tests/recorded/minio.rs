@@ -33,6 +33,9 @@ async fn serve(version: u32, step: &str) {
     team.cluster.s3 = Some(minio.endpoint());
     team.run(step).unwrap();
     team.cluster.start_server().unwrap();
+    if step == "use_restore_point" {
+        team.run("confirm_member").unwrap();
+    }
     team.verify_histories().await.unwrap();
     team.cluster.stop_server().unwrap();
 }

@@ -53,6 +53,22 @@ journals() {
     fusermount3 -u mnt/bob
 }
 
+# folder_of DEVICE SHARE: prints the JSON value of the share's folder.
+folder_of() {
+    on "$1" kfs shares --json | grep -F "\"path\":\"/Shared/$2\"" | grep -oP '"folder":\K(null|"[^"]*")'
+}
+
+# The user takes no step to get the folder.
+shared_folder() {
+    mount_as anna
+    test "$(stat -c %F mnt/anna/project) $(cat mnt/anna/project/plan)" = 'directory plan'
+    fusermount3 -u mnt/anna
+    test "$(folder_of anna anna/project)" = '"/project"'
+    anna shares | grep -w bob
+    anna find / --at now -name plan | grep -x /project/plan
+    anna versions /project/plan | grep current
+}
+
 # Reuses and frees recorded rows. The harness then checks the data directory.
 change_history() {
     anna undelete /gone
@@ -103,7 +119,7 @@ open_file() {
 
 reset_user() {
     test "$(gina get --at private /album/cover -)" = unshared
-    mount_as gina share_dirs
+    mount_as gina
     test "$(stat -c %F mnt/gina/album) $(cat mnt/gina/album/cover)" = 'directory shared'
     echo later >mnt/gina/album/back; sync mnt/gina/album/back
     fusermount3 -u mnt/gina
@@ -129,6 +145,12 @@ interrupted_sync() {
 restore_backup() {
     rm -r data
     server restore backup --data data
+}
+
+# A restore suspends dora's membership of the share that she has handed over.
+confirm_member() {
+    fails suspended dora ls /gift
+    on erik kfs share --confirm
 }
 
 incremental_backup() {
@@ -177,6 +199,7 @@ pins() {
     fails 'key of /Shared/anna/pinned has changed' with_other_pin bob '.share-anna-*' cat /Shared/anna/pinned/file
     bob rekey /Shared/anna/pinned
     test "$(bob cat /Shared/anna/pinned/file)" = pinned
+    test "$(folder_of anna anna/pinned)" = '"/pinned"'
 }
 
 # Carl has pinned anna and listed his shares, so only a proof makes him an owner. He cannot check bob's.
@@ -262,6 +285,7 @@ replaced_key() {
 share_pins() {
     fails 'key of /Shared/anna/project has changed' with_other_pin anna '.share-anna-*' ls /Shared/anna/project
     test "$(anna cat /code/project/main.c) $(bob cat /Shared/anna/project/main.c)" = 'source source'
+    test "$(folder_of anna anna/project)" = '"/code/project"'
 }
 
 fingerprints() {
@@ -384,7 +408,30 @@ unused_invitation() {
 share_links() {
     for name in displaced renamed relinked unlinked; do test "$(bob cat /Shared/anna/$name/file)" = $name; done
     test "$(anna cat /{displaced,renamed,renamed.old,other-link}/file | xargs)" = 'private private renamed relinked'
-    for name in displaced renamed; do anna shares --json | grep -F "\"displaced_by\":[\"/$name\"]"; done
+    test "$(for name in displaced renamed relinked unlinked; do folder_of anna anna/$name; done | xargs)" = \
+        'null /renamed.old /other-link null'
+    anna get -r --at final / past
+    test "$(find past -type l)$(cat past/{renamed.old,other-link}/file | xargs)" = 'renamed relinked'
+
+    mount_as anna
+    test "$(stat -c %F mnt/anna/{renamed.old,other-link} | uniq)" = directory
+    fails busy rm -r mnt/anna/other-link
+    ln -s .kfs-shared/anna/unlinked mnt/anna/late-link
+    fusermount3 -u mnt/anna
+    # Nobody searches for a folder twice.
+    test "$(folder_of anna anna/unlinked) $(anna cat /late-link/file)" = 'null unlinked'
+    test -z "$(bob ls /Shared/anna/relinked)"
+    anna restore / --at final
+    test "$(bob cat /Shared/anna/relinked/file)" = relinked
+
+    anna share --primary /late-link
+    test "$(folder_of anna anna/unlinked)" = '"/late-link"'
+    anna shares 2>&1 | grep 'displaced has members, but no folder'
+    for name in displaced renamed; do
+        anna share --adopt /$name
+        test "$(folder_of anna anna/$name) $(bob cat /Shared/anna/$name/file)" = "\"/$name\" private"
+        test "$(anna cat --at final /Shared/anna/$name/file)" = $name
+    done
 }
 
 # The second machine gets its rules only from the stored markers.

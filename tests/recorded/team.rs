@@ -38,7 +38,8 @@ async fn resume(version: u32, further_steps: &[&str]) {
     }
     let server = team.resume().await.unwrap();
     team.verify_histories().await.unwrap();
-    for step in ["logins", "feed", "synced_folder", "journals", "change_history"].iter().chain(further_steps) {
+    let steps = ["logins", "feed", "shared_folder", "synced_folder", "journals", "change_history"];
+    for step in steps.iter().chain(further_steps) {
         team.run(step).unwrap();
     }
     server.stop().unwrap();
@@ -63,6 +64,9 @@ async fn restore_backup(version: u32) {
     let mut team = unpack(version);
     team.run("restore_backup").unwrap();
     team.cluster.start_server().unwrap();
+    if version >= 3 {
+        team.run("confirm_member").unwrap();
+    }
     team.verify_histories().await.unwrap();
     team.run("incremental_backup").unwrap();
     team.cluster.stop_server().unwrap();

@@ -5,7 +5,7 @@ use harness::recorded::{PASSWORD, Team, checkpoint};
 use proto::keys::{KeyPair, NamespaceKey};
 use proto::login::{AsOf, ClientLogin, CredentialId, DeviceCredential, Known, server_start};
 use proto::message::UserName;
-use server::data::Identity;
+use server::storage::data::Identity;
 use std::fs;
 
 /// Without its signature, the smaller edited file takes 150,000 bytes. A delta and its login take under 30,000.

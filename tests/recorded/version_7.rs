@@ -2,9 +2,9 @@
 
 use crate::team::unpack;
 use harness::recorded::checkpoint;
-use proto::config::invitation::Invitation;
+use kfs_base::small_file::{Survives, replace_private};
+use kfs_config::invitation::Invitation;
 use proto::log::REQUEST_PARTITIONS;
-use proto::small_file::{Survives, replace_private};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invitations_and_shares_without_their_links_are_used() {

@@ -14,12 +14,7 @@ use std::time::Duration;
 /// The last release. `.ci/release` names it too.
 const RELEASE: &str = "72ec5673";
 const RELEASED_MACHINE_VERSION: u32 = 7;
-
-/// With a lower number, commands in a mount would fall back as they do for a released mount.
-#[test]
-fn mounts_relay_the_current_machine_version() {
-    assert_eq!(kfs_sys::control::server::RELAYED_MACHINE_VERSION, MACHINE_VERSION);
-}
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 fn released() -> Programs {
     Programs::at(artifact(&format!("released/{RELEASE}/bin")))
@@ -117,12 +112,9 @@ fn servers_upgrade_one_by_one_under_load() {
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
     let append = || sh(mount.path(), "for i in $(seq 100); do echo $i >>log; sync log; done", &[]).unwrap();
     append();
-    let mut folders = SyncedFolders::start(&mut cluster, &mount, [released(), released(), current()]);
-    // These keep writing through every restart, and fail on any error.
-    cluster.use_programs(current());
-    let upgraded = cluster.mount(USER).unwrap();
-    let writers = [("old", &mount), ("new", &upgraded)]
-        .map(|(dir, mount)| (dir, Writer::start(mount.join(dir), Duration::from_millis(100)).unwrap()));
+    let mut folders = SyncedFolders::start(&mut cluster, &mount, [released(), released()]);
+    // This keeps writing through every restart, and fails on any error.
+    let old_writer = Writer::start(mount.join("old"), WRITE_INTERVAL).unwrap();
 
     // While one server is the released one, the other can be upgraded and downgraded.
     for (server, programs) in [(0, current()), (0, released()), (1, current())] {
@@ -134,6 +126,10 @@ fn servers_upgrade_one_by_one_under_load() {
     restart(&mut cluster, 0, current());
     append();
     wait_for_agreement(&cluster, MACHINE_VERSION);
+    // Only now can clients be upgraded. They work beside the released ones.
+    folders.add(&mut cluster, current());
+    let upgraded = cluster.mount(USER).unwrap();
+    let writers = [("old", old_writer), ("new", Writer::start(upgraded.join("new"), WRITE_INTERVAL).unwrap())];
     let fresh = cluster.mount(USER).unwrap();
     // All load ends first, or it would add files as fast as they are verified.
     let ledgers = writers.map(|(dir, mut writer)| {
@@ -170,14 +166,36 @@ fn a_postponed_upgrade_can_be_undone() {
         cluster.server_command(&["run", "--machine-version", &RELEASED_MACHINE_VERSION.to_string()]).command;
     let mut server = Process::start("kfs-server", &mut command, &cluster.dir().join("postponed.log")).unwrap();
     let content = Random::new(2).bytes(1 << 20);
+    cluster.use_programs(released());
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
     fs::write(mount.join("file"), &content).unwrap();
     mount.unmount().unwrap();
+    assert_current_clients_are_refused(&mut cluster);
     assert!(server.stop(READY_BOUND).unwrap().success());
 
-    cluster.use_programs(released());
     cluster.start_server().unwrap();
     assert!(fs::read(cluster.mount(USER).unwrap().join("file")).unwrap() == content);
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn current_clients_ask_for_an_upgrade_of_the_released_server() {
+    assert_current_clients_are_refused(&mut cluster_of(released()));
+}
+
+/// Leaves the released programs selected.
+fn assert_current_clients_are_refused(cluster: &mut Cluster) {
+    cluster.use_programs(current());
+    let folder = Scratch::new("folder");
+    let errors = [
+        cluster.kfs(USER, &["ls", "/"]).refused(1).unwrap(),
+        cluster.kfs(USER, &["sync", "--init", "/synced"]).arg(folder.join("synced")).refused(1).unwrap(),
+        format!("{:#}", cluster.mount(USER).err().expect("the mount is refused")),
+    ];
+    for error in errors {
+        assert!(error.contains("upgrade the servers first"), "{error}");
+    }
+    cluster.use_programs(released());
 }
 
 fn restart(cluster: &mut Cluster, server: usize, programs: Programs) {

@@ -16,33 +16,47 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(300);
 const MARKER_BYTES: usize = 600 << 10;
 
 pub struct SyncedFolders {
-    /// The folders, then the directory on the mount.
+    /// The folders, and the directory on the mount.
     roots: Vec<PathBuf>,
     /// One for each root, in a subdirectory that is named after its index.
     writers: Vec<Writer>,
     syncs: Vec<Process>,
     random: Random,
-    _scratch: Scratch,
+    scratch: Scratch,
 }
 
 impl SyncedFolders {
     /// Syncs one folder with each of `programs`, and leaves the last of them selected.
     pub fn start(cluster: &mut Cluster, mount: &Mount, programs: impl IntoIterator<Item = Programs>) -> SyncedFolders {
-        let (scratch, mut roots, mut syncs) = (Scratch::new("folders"), Vec::new(), Vec::new());
-        for (index, programs) in programs.into_iter().enumerate() {
-            let root = scratch.join(index.to_string());
-            cluster.use_programs(programs);
-            cluster.kfs(USER, &["sync", "--once", "--init", &format!("/{REMOTE}")]).arg(&root).finish().unwrap();
-            let mut command = cluster.kfs(USER, &["sync"]).arg(&root).command;
-            syncs.push(Process::start(&format!("sync {index}"), &mut command, &root.with_extension("log")).unwrap());
-            roots.push(root);
+        let mut folders = SyncedFolders {
+            roots: Vec::new(),
+            writers: Vec::new(),
+            syncs: Vec::new(),
+            random: Random::new(1),
+            scratch: Scratch::new("folders"),
+        };
+        for programs in programs {
+            folders.add(cluster, programs);
         }
-        roots.push(mount.join(REMOTE));
-        let dirs = roots.iter().enumerate().map(|(index, root)| root.join(index.to_string()));
-        let writers = dirs.map(|dir| Writer::start(dir, WRITE_INTERVAL).unwrap()).collect();
-        let mut folders = SyncedFolders { roots, writers, syncs, random: Random::new(1), _scratch: scratch };
-        folders.wait_for_progress();
+        folders.write_in(mount.join(REMOTE));
         folders
+    }
+
+    /// Syncs one more folder with `programs`, and leaves them selected.
+    pub fn add(&mut self, cluster: &mut Cluster, programs: Programs) {
+        let index = self.syncs.len();
+        let root = self.scratch.join(index.to_string());
+        cluster.use_programs(programs);
+        cluster.kfs(USER, &["sync", "--once", "--init", &format!("/{REMOTE}")]).arg(&root).finish().unwrap();
+        let mut command = cluster.kfs(USER, &["sync"]).arg(&root).command;
+        self.syncs.push(Process::start(&format!("sync {index}"), &mut command, &root.with_extension("log")).unwrap());
+        self.write_in(root);
+    }
+
+    fn write_in(&mut self, root: PathBuf) {
+        self.writers.push(Writer::start(root.join(self.roots.len().to_string()), WRITE_INTERVAL).unwrap());
+        self.roots.push(root);
+        self.wait_for_progress();
     }
 
     /// Waits until a new file from each root has reached all the others.

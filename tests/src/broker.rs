@@ -6,7 +6,7 @@ use crate::distance::Distance;
 use crate::kafka::Kafka;
 use crate::link::Site;
 use anyhow::{Context, Result, bail};
-use proto::log::embedded::EmbeddedBroker;
+use kfs_kafka::embedded::EmbeddedBroker;
 use std::sync::Mutex;
 
 /// The broker implementation that `KFS_TEST_BROKER` selects.

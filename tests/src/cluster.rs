@@ -12,8 +12,8 @@ use crate::programs::Programs;
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::clock::Clock;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::message::UserName;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -258,7 +258,6 @@ impl Cluster {
 
     /// `kfs-mount -o OPTIONS USER@BROKERS DIR` with the user's password, not yet run.
     pub fn mount_command(&self, user: &str, options: &str, dir: &Path) -> Invocation {
-        let options = crate::setup::mount_options(options);
         let comma = if options.is_empty() { "" } else { "," };
         let mut command = self.command("kfs-mount");
         command.arg("-o").arg(format!("password_file={}{comma}{options}", self.password_file(user).display()));

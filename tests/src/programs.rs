@@ -20,7 +20,7 @@ pub fn dispatch() -> Option<ExitCode> {
     let name = Path::new(args.first()?).file_name()?.to_str()?.to_owned();
     match name.as_str() {
         "kfs-server" => Some(server::cli::main(args)),
-        "kfs" | "kfs-mount" => Some(mount::main()),
+        "kfs" | "kfs-mount" => Some(kfs_cli::main()),
         _ => None,
     }
 }

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use kfs_client::{Client, ClientConfig, Secret, WaitLimit};
 use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Caller, CreateHow, Fs, FsConfig, Owners, ROOT, SetAttr};
-use kfs_machine::Machine;
 use kfs_machine::effect::NotApplied;
 use kfs_machine::kv::{Kv, MemoryKv};
+use kfs_machine::{MACHINE_VERSION, Machine};
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::memory::MemoryLog;
@@ -28,9 +28,9 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
-use server::data::{Identity, epoch, init};
-use server::disk::Disk;
-use server::store::PartitionStore;
+use server::storage::data::{Identity, epoch, init, join};
+use server::storage::disk::Disk;
+use server::storage::store::PartitionStore;
 use server::{Server, ServerConfig};
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -236,11 +236,17 @@ impl Recording {
         Ok(Arc::new(Recorder(log)))
     }
 
-    /// Checks that the current server shows the recorded tree, accepts a write and leaves consistent data.
-    pub async fn verify_resume(&self, data: &Path) -> Result<()> {
+    /// Checks that the current server raises the version, shows the recorded tree, accepts a write and leaves
+    /// consistent data. A standby without a checkpoint is created in `standby_data`, and must reach the same state.
+    pub async fn verify_resume(&self, data: &Path, standby_data: &Path) -> Result<()> {
         let recorder = self.restore_log().await?;
-        let server = start(data, &recorder)?;
-        let (client, fs) = connect(recorder).await?;
+        let mut servers = vec![(data, start(data, &recorder)?)];
+        // A new server cannot read the records of a replaced key.
+        if Identity::read(data, None)?.cluster_key.generation() == 0 {
+            join(standby_data, data, None)?;
+            servers.push((standby_data, start(standby_data, &recorder)?));
+        }
+        let (client, fs) = connect(recorder.clone()).await?;
         let found = tree(&fs).await?;
         for path in found.keys().chain(self.tree.keys()) {
             let (found, recorded) = (found.get(path), self.tree.get(path));
@@ -249,8 +255,19 @@ impl Recording {
         write(&fs, ROOT, "new", &[7; 300_000]).await?;
         drop(fs);
         client.close().await;
-        server.stop()?;
-        let report = server::check::check(data, None, &Disk::default())?;
+        let stopped = servers.into_iter().rev().map(|(dir, server)| server.stop().map(|()| dir));
+        let stopped = stopped.collect::<Result<Vec<_>, _>>()?;
+
+        // This replays the longer log from offset 0.
+        let resumed = Recording::capture(data, &recorder.0, found)?;
+        for dir in stopped {
+            ensure!(resumed.replayed_from(dir)? == resumed.states, "{} has other state hashes", dir.display());
+            for partition in 0..REQUEST_PARTITIONS {
+                let version = checkpoint(dir, partition)?.0.version();
+                ensure!(version == MACHINE_VERSION, "partition {partition} is still at version {version}");
+            }
+        }
+        let report = server::state::check::check(data, None, &Disk::default())?;
         ensure!(report.violations().count == 0, "{report}");
         Ok(())
     }
@@ -318,56 +335,56 @@ const CALLER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 /// Creates directories, files, links and xattrs through a variety of operations.
 async fn work(fs: &Fs) -> Result<()> {
     let p = &wait_limit();
-    let dir = fs.mkdir(CALLER, ROOT, b"dir", 0o750, p).await?.ino;
-    let deep = fs.mkdir(CALLER, dir, b"deep", 0o755, p).await?.ino;
+    let dir = fs.names().mkdir(CALLER, ROOT, b"dir", 0o750, p).await?.ino;
+    let deep = fs.names().mkdir(CALLER, dir, b"deep", 0o755, p).await?.ino;
     let small = write(fs, dir, "small", b"a few bytes").await?;
-    fs.link(small, deep, b"another name", p).await?;
-    fs.symlink(CALLER, deep, b"symlink", b"../small", p).await?;
-    fs.setxattr(small, b"user.comment", b"kept", XattrHow::Set, p).await?;
-    fs.setattr(small, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p).await?;
+    fs.names().link(small, deep, b"another name", p).await?;
+    fs.names().symlink(CALLER, deep, b"symlink", b"../small", p).await?;
+    fs.attributes().setxattr(small, b"user.comment", b"kept", XattrHow::Set, p).await?;
+    fs.attributes().setattr(small, SetAttr { mode: Some(0o600), ..SetAttr::default() }, p).await?;
     let large = crate::tree::Random::new(1).bytes(530_000);
     let ino = write(fs, dir, "large", &large).await?;
     // Pieces of several chunks, inline ones, and holes.
-    let handle = fs.open(ino, false, p).await?.handle;
+    let handle = fs.files().open(ino, false, p).await?.handle;
     for (offset, len) in [(1_000_u64, 9_000_usize), (300_000, 80_000), (500_000, 7_000), (2_000_000, 6_000)] {
-        fs.write(handle, offset, &large[len..2 * len], p).await?;
+        fs.files().write(handle, offset, &large[len..2 * len], p).await?;
     }
-    fs.fsync(handle, p).await?;
-    fs.release(handle)?;
+    fs.files().fsync(handle, p).await?;
+    fs.files().release(handle)?;
     for number in 0..50 {
         write(fs, deep, &format!("file{number}"), &large[..number * 100]).await?;
     }
-    fs.rename((deep, b"file3"), (dir, b"moved"), RenameHow::Replace, p).await?;
-    fs.rename((deep, b"file4"), (deep, b"file5"), RenameHow::Replace, p).await?;
-    fs.unlink(deep, b"file6", p).await?;
+    fs.names().rename((deep, b"file3"), (dir, b"moved"), RenameHow::Replace, p).await?;
+    fs.names().rename((deep, b"file4"), (deep, b"file5"), RenameHow::Replace, p).await?;
+    fs.names().unlink(deep, b"file6", p).await?;
     Ok(())
 }
 
 async fn more_work(fs: &Fs) -> Result<()> {
     let p = &wait_limit();
-    let dir = fs.lookup(ROOT, b"dir", p).await?.ino;
-    let large = fs.lookup(dir, b"large", p).await?.ino;
-    fs.setattr(large, SetAttr { size: Some(510_000), ..SetAttr::default() }, p).await?;
+    let dir = fs.names().lookup(ROOT, b"dir", p).await?.ino;
+    let large = fs.names().lookup(dir, b"large", p).await?.ino;
+    fs.attributes().setattr(large, SetAttr { size: Some(510_000), ..SetAttr::default() }, p).await?;
     let later = write(fs, dir, "later", &crate::tree::Random::new(2).bytes(90_000)).await?;
     // These handles are never released, so the recording includes an unlinked open file.
-    fs.open(later, false, p).await?;
-    fs.link(later, dir, b"kept", p).await?;
-    fs.unlink(dir, b"later", p).await?;
-    let (unlinked, _) = fs.create(CALLER, dir, b"nameless", 0o644, NEW, p).await?;
-    fs.unlink(dir, b"nameless", p).await?;
-    fs.getattr(unlinked.ino, p).await?;
-    let handle = fs.opendir(dir);
-    fs.fsyncdir(handle, p).await?;
-    fs.releasedir(handle)?;
+    fs.files().open(later, false, p).await?;
+    fs.names().link(later, dir, b"kept", p).await?;
+    fs.names().unlink(dir, b"later", p).await?;
+    let (unlinked, _) = fs.files().create(CALLER, dir, b"nameless", 0o644, NEW, p).await?;
+    fs.names().unlink(dir, b"nameless", p).await?;
+    fs.attributes().getattr(unlinked.ino, p).await?;
+    let handle = fs.directories().opendir(dir);
+    fs.directories().fsyncdir(handle, p).await?;
+    fs.directories().releasedir(handle)?;
     Ok(())
 }
 
 async fn write(fs: &Fs, dir: u64, name: &str, content: &[u8]) -> Result<u64> {
     let p = &wait_limit();
-    let (stat, opened) = fs.create(CALLER, dir, name.as_bytes(), 0o644, NEW, p).await?;
-    fs.write(opened.handle, 0, content, p).await?;
-    fs.fsync(opened.handle, p).await?;
-    fs.release(opened.handle)?;
+    let (stat, opened) = fs.files().create(CALLER, dir, name.as_bytes(), 0o644, NEW, p).await?;
+    fs.files().write(opened.handle, 0, content, p).await?;
+    fs.files().fsync(opened.handle, p).await?;
+    fs.files().release(opened.handle)?;
     Ok(stat.ino)
 }
 
@@ -376,10 +393,10 @@ async fn tree(fs: &Fs) -> Result<BTreeMap<String, Node>> {
     let p = &wait_limit();
     let (mut found, mut todo) = (BTreeMap::new(), vec![(String::new(), ROOT)]);
     while let Some((path, dir)) = todo.pop() {
-        let handle = fs.opendir(dir);
+        let handle = fs.directories().opendir(dir);
         let mut offset = 0;
         loop {
-            let entries = fs.readdir(handle, offset, true, p).await?;
+            let entries = fs.directories().readdir(handle, offset, true, p).await?;
             let Some(last) = entries.last() else { break };
             offset = last.offset;
             for entry in entries.iter().filter(|entry| !matches!(&entry.name[..], b"." | b"..")) {
@@ -390,28 +407,29 @@ async fn tree(fs: &Fs) -> Result<BTreeMap<String, Node>> {
                 found.insert(path, node(fs, entry.ino).await?);
             }
         }
-        fs.releasedir(handle)?;
+        fs.directories().releasedir(handle)?;
     }
     Ok(found)
 }
 
 async fn node(fs: &Fs, ino: u64) -> Result<Node> {
     let p = &wait_limit();
-    let stat = fs.getattr(ino, p).await?;
+    let stat = fs.attributes().getattr(ino, p).await?;
     let content = match stat.kind {
         FileKind::File => {
-            let handle = fs.open(ino, false, p).await?.handle;
-            let content = fs.read(handle, 0, stat.size as u32, p).await?;
+            let handle = fs.files().open(ino, false, p).await?.handle;
+            let content = fs.files().read(handle, 0, stat.size as u32, p).await?;
             ensure!(content.len() as u64 == stat.size, "{} bytes were read of {}", content.len(), stat.size);
-            fs.release(handle)?;
+            fs.files().release(handle)?;
             Some(content)
         }
-        FileKind::Symlink => Some(fs.readlink(ino, p).await?),
+        FileKind::Symlink => Some(fs.names().readlink(ino, p).await?),
         _ => None,
     };
     let mut xattrs = BTreeMap::new();
-    for name in fs.listxattr(ino, true, p).await?.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        xattrs.insert(name.to_vec(), fs.getxattr(ino, name, p).await?.to_vec());
+    for name in fs.attributes().listxattr(ino, true, p).await?.split(|byte| *byte == 0).filter(|name| !name.is_empty())
+    {
+        xattrs.insert(name.to_vec(), fs.attributes().getxattr(ino, name, p).await?.to_vec());
     }
     let content = content.map(|content| *blake3::hash(&content).as_bytes());
     Ok(Node { ino, kind: stat.kind, mode: stat.mode, nlink: stat.nlink, size: stat.size, content, xattrs })

@@ -7,7 +7,7 @@
 //! panic, an abort, Ctrl-C or kill -9. It kills the marked processes, detaches the mounts below the directory and
 //! removes the directory. It selects processes and mounts only by that marker and path.
 
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};

@@ -1,11 +1,8 @@
-//! The guides' set-up, which users and mounts get by default: a quota, protected history and `share_dirs`.
+//! The guides' set-up, which users get by default: a quota and protected history.
 
 use crate::Cluster;
 use anyhow::Result;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-/// A mount option that only the harness knows. It leaves out `share_dirs`, so shared folders are symlinks.
-pub const SHARE_LINKS: &str = "share_links";
 
 static IS_BARE: AtomicBool = AtomicBool::new(false);
 
@@ -16,14 +13,6 @@ pub fn use_bare() {
 
 fn is_bare() -> bool {
     IS_BARE.load(Ordering::Relaxed)
-}
-
-/// The text for `-o`: `options`, with the default ones.
-pub fn mount_options(options: &str) -> String {
-    let (links, mut all): (Vec<_>, Vec<_>) = options.split(',').partition(|option| *option == SHARE_LINKS);
-    all.extend((links.is_empty() && !is_bare()).then_some("share_dirs"));
-    all.retain(|option| !option.is_empty());
-    all.join(",")
 }
 
 impl Cluster {

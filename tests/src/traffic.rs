@@ -2,7 +2,7 @@
 
 use crate::Cluster;
 use anyhow::Result;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
 
 /// Counts records. A full chunk that does not compress takes one.

@@ -194,25 +194,46 @@ fn the_readme_compares_with_the_rows_of_the_benchmarks() {
     assert_none("is not a row of tests/BENCHMARKS.md", stale.map(str::to_owned).collect());
 }
 
-/// The components of `mount/fs/src`, and the components that each may use besides `context`.
-const COMPONENTS: [(&str, &[&str]); 9] = [
-    ("context", &[]),
-    ("kernel", &[]),
-    ("chunks", &[]),
-    ("locktable", &[]),
-    ("meta", &["kernel", "chunks"]),
-    ("write", &["kernel", "chunks", "locktable", "meta"]),
-    ("lookahead", &["meta", "chunks"]),
-    ("locks", &["write", "meta", "locktable", "kernel"]),
-    ("read", &["write", "lookahead", "meta", "chunks"]),
+/// The modules of `mount/fs/src`, and the modules that each may use besides [`FS_BASE`]. Each uses only earlier ones.
+const COMPONENTS: [(&str, &str); 26] = [
+    ("error", ""),
+    ("metrics", ""),
+    ("disk_cache", ""),
+    ("context", ""),
+    ("handles", ""),
+    ("kernel", ""),
+    ("chunks", ""),
+    ("locktable", ""),
+    ("meta", "kernel chunks"),
+    ("write", "kernel chunks locktable meta"),
+    ("lookahead", "chunks meta"),
+    ("locks", "kernel locktable meta write"),
+    ("read", "chunks meta write lookahead"),
+    ("stats", "kernel meta write"),
+    ("saves", "meta write stats"),
+    ("quota", "meta write locks read"),
+    ("volume", "kernel chunks meta write lookahead locks read stats saves quota"),
+    ("cached", "volume kernel meta stats"),
+    ("attributes", "volume kernel meta write stats saves"),
+    ("names", "volume kernel meta write lookahead stats saves quota cached"),
+    ("files", "volume handles kernel chunks meta write lookahead locks read stats saves quota cached attributes names"),
+    ("directories", "volume handles kernel meta write lookahead stats names"),
+    ("usage", "volume kernel meta directories"),
+    ("flusher", "volume kernel meta write stats"),
+    // These two hold an `Fs`, so that it does not count as idle during their call.
+    ("ttl", "Fs stats"),
+    ("past", "Fs chunks meta read stats cached attributes"),
 ];
+
+/// Each of these may be used by all the modules after it in [`COMPONENTS`].
+const FS_BASE: [&str; 4] = ["error", "metrics", "disk_cache", "context"];
 
 /// A source file below some parent module.
 struct Source {
     path: String,
     /// The child of the parent module that the file belongs to.
     module: String,
-    /// The path of the parent module, such as `crate::` or `crate::log::`.
+    /// The path of the parent module, such as `crate::`.
     parent: String,
     /// How many `super::` lead from the file to the parent module.
     depth: usize,
@@ -279,17 +300,12 @@ fn the_import_scanner_finds_absolute_relative_and_grouped_paths() {
 
 #[test]
 fn filesystem_components_use_only_their_listed_dependencies() {
+    let position = |module: &str| COMPONENTS.iter().position(|(name, _)| *name == module);
     let mut found = Vec::new();
     for source in Source::all_in("mount/fs/src/") {
-        let allowed = match COMPONENTS.iter().find(|(name, _)| *name == source.module) {
-            Some((_, allowed)) => [*allowed, &["context", "error", "metrics", "disk_cache"]].concat(),
-            None if source.module == "volume" => {
-                [&COMPONENTS.map(|(name, _)| name)[..], &["error", "disk_cache"]].concat()
-            }
-            None if ["error", "metrics", "disk_cache"].contains(&source.module.as_str()) => Vec::new(),
-            None if source.module == "ops" => continue,
-            None => panic!("{} belongs to no component; add it to COMPONENTS", source.path),
-        };
+        let row = position(&source.module).unwrap_or_else(|| panic!("add {} to COMPONENTS", source.path));
+        let listed = COMPONENTS[row].1.split_whitespace().chain(FS_BASE);
+        let allowed = Vec::from_iter(listed.filter(|name| position(name) < Some(row)));
         let forbidden = source.imports().into_iter().filter(|name| !allowed.contains(&name.as_str()));
         found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
     }
@@ -297,11 +313,8 @@ fn filesystem_components_use_only_their_listed_dependencies() {
 }
 
 #[test]
-fn filesystem_components_do_not_name_the_facade_or_export_a_mutex_guard() {
-    let sources = Source::all_in("mount/fs/src/").into_iter().filter(|source| source.module != "ops");
-    let paths: Vec<String> = sources.map(|source| source.path).collect();
-    let names_facade = |line: &str| code(line).split(|c: char| !c.is_alphanumeric()).any(|word| word == "Fs");
-    assert_none("names `Fs` outside lib.rs and ops/", offenders(&paths, names_facade));
+fn filesystem_components_export_no_mutex_guard() {
+    let paths = Vec::from_iter(Source::all_in("mount/fs/src/").into_iter().map(|source| source.path));
     assert_none("exports a guard", offenders(&paths, |line| line.contains("pub fn") && line.contains("Guard<")));
 }
 
@@ -341,38 +354,45 @@ fn sync_uses_only_lower_layers() {
     assert_layers("mount/sync/src/", &SYNC_LAYERS);
 }
 
-/// The modules of `server/src`. Each may use those before it.
-const SERVER_LAYERS: &str = "text data_error counters traffic backup_age stale s3 disk store unreadable report packs data error \
-    check replica config last_record own_records partition sessions query health live ingest routing login maintenance \
-    admin state_copy download backup run restore_points metrics trace main cli";
-
 #[test]
-fn the_server_uses_only_lower_layers() {
-    assert_layers("server/src/", &Vec::from_iter(SERVER_LAYERS.split_whitespace()));
+fn the_folders_of_the_server_form_layers() {
+    let layers = "text storage error state config admin services backup run restore_points main cli";
+    assert_layers("server/src/", &Vec::from_iter(layers.split(' ')));
 }
 
-/// The modules of `proto/src/log/kafka`. Each may use those before it.
-const KAFKA_LAYERS: [&str; 6] = [
-    // Settings
-    "settings baseline properties script policy acl",
-    // Logins
-    "command msk token tls",
-    // Sockets
-    "incidents sockets budget client warm_up native",
-    // The view
-    "diagnosis view faults link cluster query",
-    // Producers and readers
-    "supervisor pool produce producer stalled reader adapter",
-    // Administration
-    "inspect audit topics publisher doctor",
-];
-
 #[test]
-fn the_kafka_adapter_uses_only_lower_layers() {
-    assert_layers("proto/src/log/kafka/", &Vec::from_iter(KAFKA_LAYERS.iter().flat_map(|layer| layer.split(' '))));
-    assert_layers("proto/src/log/connection/", &["backoff", "lag", "sample", "growth", "fetch_size"]);
+fn the_folders_of_the_kafka_adapter_form_layers() {
+    let layers = "connection settings logins sockets view io admin metrics embedded contract_tests";
+    assert_layers("proto/kafka/src/", &Vec::from_iter(layers.split(' ')));
 }
 
+#[test]
+fn the_machine_builds_without_kafka_and_the_library_without_the_server_or_fuse() {
+    for (package, forbidden) in
+        [("kfs-machine", &["rdkafka"][..]), ("kfs-mount", &["kfs-server", "kfs-machine", "fuser"])]
+    {
+        let output = Command::new("cargo")
+            .args([
+                "tree",
+                "--locked",
+                "--no-default-features",
+                "--edges=normal",
+                "--prefix=none",
+                "--package",
+                package,
+            ])
+            .current_dir(top())
+            .output()
+            .expect("cargo is installed");
+        assert!(output.status.success(), "cargo tree failed: {}", String::from_utf8_lossy(&output.stderr));
+        let tree = String::from_utf8_lossy(&output.stdout);
+        let names = tree.lines().filter_map(|line| line.split(' ').next());
+        let found = names.filter(|name| forbidden.contains(name)).map(str::to_owned).collect();
+        assert_none(&format!("is a dependency of {package}"), found);
+    }
+}
+
+/// Checks that each module in `directory` uses only those before it.
 fn assert_layers(directory: &str, layers: &[&str]) {
     let mut found = Vec::new();
     for source in Source::all_in(directory) {
@@ -388,32 +408,31 @@ fn assert_layers(directory: &str, layers: &[&str]) {
 }
 
 #[test]
-fn the_library_does_not_use_the_programs() {
-    assert_imports("mount/src/", &[("library", &["fuse"]), ("location", &[])]);
-}
-
-#[test]
 fn engines_print_nothing() {
     const FORBIDDEN: [&str; 6] = ["outln!", "errln!", "println!", "print!", "stdout()", "stderr()"];
-    let directories = ["mount/engines/src/", "mount/routing/src/", "mount/sync/src/", "mount/src/location/"];
+    let directories = ["mount/engines/src/", "mount/routing/src/", "mount/sync/src/", "mount/cli/src/location/"];
     let mut sources: Vec<Source> = directories.into_iter().flat_map(Source::all_in).collect();
     sources.retain(|source| FORBIDDEN.iter().any(|word| source.code.contains(word)));
     assert_none("belongs in cli/; engines use a `Reporter`", sources.into_iter().map(|source| source.path).collect());
 }
 
 /// The components of `mount/client/src`, and the components that each may use.
-const CLIENT_COMPONENTS: [(&str, &[&str]); 11] = [
+const CLIENT_COMPONENTS: [(&str, &[&str]); 15] = [
     ("leases", &[]),
     ("types", &["leases"]),
     ("core", &["types", "leases"]),
     ("auth", &["core", "types", "share_path"]),
     ("context", &["auth", "types"]),
     ("journal", &["auth", "core", "types"]),
-    ("transfer", &["journal", "context", "auth", "core", "types"]),
-    ("retention", &["transfer", "journal", "context", "core", "types"]),
+    ("chunks", &["journal", "context", "auth", "core", "types"]),
+    ("retention", &["chunks", "journal", "context", "core", "types"]),
     ("session", &["retention", "journal", "context", "auth", "core", "types", "leases", "metrics"]),
     ("reservations", &["session", "context", "types"]),
-    ("account", &["session", "context", "auth", "types", "leases"]),
+    ("account", &["session", "context", "auth", "types", "leases", "share_path"]),
+    ("content", &["session", "retention", "chunks", "context", "auth", "types"]),
+    ("durability", &["session", "retention", "context", "types"]),
+    ("health", &["session", "retention", "context", "core", "leases"]),
+    ("recovery", &["content", "journal", "context", "auth", "types"]),
 ];
 
 #[test]
@@ -425,10 +444,21 @@ fn client_components_use_only_their_listed_dependencies() {
 
     let mut sources = Source::all_in("mount/client/src/");
     sources.retain(|source| {
-        !["ops", "connect", "kafka", "metrics", "share_path"].contains(&source.module.as_str())
+        !["conflicts", "keyring", "connect", "kafka", "metrics", "share_path"].contains(&source.module.as_str())
             && table.iter().all(|(name, _)| *name != source.module)
     });
     assert_none("has no row in CLIENT_COMPONENTS", sources.into_iter().map(|source| source.path).collect());
+}
+
+#[test]
+fn only_the_content_component_encrypts_chunks() {
+    // A saved conflict may belong to a share in which the user has no session, and so no `Content`.
+    const ALLOWED: [&str; 3] =
+        ["mount/client/src/content.rs", "mount/client/src/auth/keys.rs", "mount/client/src/journal/conflict.rs"];
+    let mut paths = rust_files();
+    paths.retain(|path| path.starts_with("mount/") && !path.contains("/tests") && !ALLOWED.contains(&path.as_str()));
+    let uses_keys = |line: &str| line.contains("seal_content(") || line.contains("open_content(");
+    assert_none("must call `Client::content`", offenders(&paths, uses_keys));
 }
 
 /// The modules of `server/machine/src` that every component may use, and the modules that each uses itself.
@@ -458,7 +488,7 @@ const MACHINE_COMPONENTS: [(&str, &[&str]); 14] = [
 
 #[test]
 fn machine_components_use_only_their_listed_dependencies() {
-    const SEE_ALL: [&str; 3] = ["apply", "check", "dump"];
+    const SEE_ALL: [&str; 4] = ["apply", "check", "dump", "migrate"];
     let types = MACHINE_TYPES.map(|(name, _)| name);
     let components = MACHINE_COMPONENTS.map(|(name, uses)| (name, [uses, &types].concat()));
     let mut table = MACHINE_TYPES.to_vec();
@@ -538,4 +568,16 @@ fn the_modules_of_proto_have_no_dependency_cycle() {
     }
     let found = graph.iter().map(|(name, imports)| format!("{name} uses {imports:?}")).collect();
     assert_none("is part of a cycle, or depends on one", found);
+}
+
+/// A switch stays for as long as old logs are replayed. New behaviour belongs in a new request, record or field.
+#[test]
+fn the_machines_version_switches_are_few() {
+    const MAX_LINES: usize = 89;
+    let is_rule = |path: &String| {
+        path.starts_with("server/machine/src/") && !path.contains("/tests/") && !path.ends_with("/features.rs")
+    };
+    let switches =
+        offenders(&Vec::from_iter(rust_files().into_iter().filter(is_rule)), |line| line.contains("Feature::"));
+    assert!(switches.len() <= MAX_LINES, "more than {MAX_LINES} version switches:\n{}", switches.join("\n"));
 }

@@ -2,19 +2,20 @@
 
 use crate::logs::{self, Downlink, ReplyLoss};
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_kafka::embedded::EmbeddedBroker;
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::clock::Clock;
 use proto::frame::{Kind, frames};
 use proto::keys::KeyPair;
-use proto::log::embedded::EmbeddedBroker;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::memory::MemoryLog;
 use proto::log::{Layout, Log, Record, Start, Topic};
 use proto::message::{Quota, UserName};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
-use server::disk::Disk;
+use server::storage::data;
+use server::storage::disk::Disk;
 use server::testing::{CheckedDir, TestServer};
-use server::{NewLog, ServerConfig, data};
+use server::{NewLog, ServerConfig};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -62,13 +63,6 @@ impl TestCluster {
     /// Treats the in-memory log as durable, so the transfer windows are those for Kafka. Records have no append times.
     pub async fn with_durable_log() -> TestCluster {
         let config = |data| ServerConfig { append_time: false, ..ServerConfig::new(data) };
-        let log = Arc::new(MemoryLog::new());
-        TestCluster::with(log.clone(), log, None, config).await
-    }
-
-    /// A durable log, and a server that supports no later machine version.
-    pub async fn at_version(supports: u32) -> TestCluster {
-        let config = |data| ServerConfig { append_time: false, supports, ..ServerConfig::new(data) };
         let log = Arc::new(MemoryLog::new());
         TestCluster::with(log.clone(), log, None, config).await
     }

@@ -114,14 +114,14 @@ impl TestCluster {
 
 /// Every name in a directory, including `.` and `..`.
 pub async fn all_names(fs: &Fs, dir: u64) -> Vec<Vec<u8>> {
-    let (handle, wait_limit) = (fs.opendir(dir), wait_limit());
+    let (handle, wait_limit) = (fs.directories().opendir(dir), wait_limit());
     let (mut names, mut offset) = (Vec::new(), 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &wait_limit).await.expect("lists");
+        let entries = fs.directories().readdir(handle, offset, true, &wait_limit).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         names.extend(entries.into_iter().map(|entry| entry.name));
     }
-    fs.releasedir(handle).expect("it is open");
+    fs.directories().releasedir(handle).expect("it is open");
     names
 }

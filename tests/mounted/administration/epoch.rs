@@ -5,7 +5,7 @@ use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::tree::Random;
 use harness::{Cluster, run};
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};

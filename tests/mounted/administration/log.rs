@@ -2,7 +2,7 @@
 
 use crate::{executable, shared};
 use harness::{Cluster, Scratch};
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
 use serde_json::Value;
 use std::fs;

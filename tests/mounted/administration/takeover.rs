@@ -7,7 +7,7 @@ use crate::executable;
 use harness::broker::Broker;
 use harness::tree::Random;
 use harness::{Cluster, Mount, run};
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::fmt::Debug;
 use std::fs;
 use std::io::Write;

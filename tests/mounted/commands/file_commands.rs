@@ -55,9 +55,9 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         fails 'no such file' k cat '/d/*.pdf'; k get '/d/*.csv' down/; is 'a.csv b.csv' ls -A $T/down
         is '/d/a.csv /d/a.txt /d/sub: deep' k ls -a '/d/a*' /d/sub
         is '/d/sub: deep /d/sub/deep: f /d/team: plan \xff.csv' k ls -R '/d/*/'
-        k ls -R --json > $T/all; grep '"/d/team/plan"' $T/all; grep '"/Shared/globowner/team/plan"' $T/all
+        k ls -R --json > $T/all; grep '"/d/team/plan"' $T/all; test -z "$(grep /Shared/ $T/all)"
         k ls -lh /d/sub/deep | grep '3.80 KiB'; kfs ls -h | grep Usage; kfs du -h | grep Usage
-        k du -hd 1 /d > $T/du; is '/d/sub /d' cut -d: -f2 <(tr -d ' ' < $T/du)
+        k du -hd 1 /d > $T/du; is '/d/sub /d/team /d' cut -d: -f2 <(tr -d ' ' < $T/du)
         grep '3.80 KiB in 1 files and 2 directories: /d/sub' $T/du
         fails 'only with --glob' k rm -f '/d/*.csv'; fails 'needs a remote path' k rm -f $PWD/d/a.csv
         fails 'is a directory' k rm -f /d; k rm -rf /absent/x /d/b.csv '/d/[ab].txt'
@@ -66,6 +66,6 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         kfs diff d/b.csv | grep -x -- -b; kfs diff 'd/[ab].txt' | grep -x -- -l; fails '--at' kfs diff d
         kfs diff d/team/plan 2>&1 | grep 'no earlier version'
         echo two >> d/team/plan; mv d/team/plan d/team/final; kfs diff d/team/final | grep -x +two
-        k rm -r /d 2>&1 | grep 'only the link to /Shared/globowner/team'; grep two Shared/globowner/team/final"#;
+        fails 'with members' k rm -r /d; is 'd d/team' find d"#;
     run(&User::new("globowner"), body);
 }

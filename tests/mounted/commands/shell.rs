@@ -3,12 +3,11 @@
 use crate::shared;
 use crate::sharing::shares::User;
 use harness::Scratch;
-use harness::setup::SHARE_LINKS;
 use serde_json::Value;
 
 #[test]
 fn a_script_browses_and_transfers_from_its_working_directory() {
-    let user = User::with_options("browser", SHARE_LINKS);
+    let user = User::new("browser");
     shared().user_add("browserpeer").unwrap();
     let script = r#"
         mkdir -p 'my docs/sub' team $T/in/tree; kfs share team browserpeer
@@ -23,7 +22,7 @@ fn a_script_browses_and_transfers_from_its_working_directory() {
         fails 'did not run' login kfs shell <<<$'put - x\nput -rT in\nls --user x\ncd a.txt\nDELETE a.txt'
         for error in 'standard input' 'needs a target' "'--user'" 'not a directory'; do grep -q "$error" <<<"$said"; done
         fails 'sees ./my docs' login env -C "$PWD/my docs" kfs shell <<<$'put a.txt\ncd .\nDELETE a.txt'
-        fails 'cannot be removed' login kfs shell <<<$'cd team\nDELETE .'; test -L team
+        fails 'cannot be removed' login kfs shell <<<$'cd team\nDELETE .'; test -d team/tree
         test "$(cat a.txt)" = root"#;
     let expected = "/my docs\ndeleted /my docs/b.txt\n.hidden\na.txt\nsub\nold\nbrowser\n\
                     uploaded in/-it's as /-it's\ndeleted /-it's";

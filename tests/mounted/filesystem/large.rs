@@ -34,7 +34,7 @@ fn change_library_entries(adding: bool) {
         let named = |name: &str| Name::new(name.as_bytes()).unwrap();
         let find = async |name: &str| -> Ino {
             let op = Op::View(View::Lookup { dir: client.root(), name: named(name) });
-            match client.call(op, Default::default(), &client.patience()).await.unwrap().outcome {
+            match client.requests().call(op, &client.patience()).await.unwrap().outcome {
                 Outcome::Entry(attr) => attr.ino,
                 other => panic!("{other:?}"),
             }
@@ -50,7 +50,7 @@ fn change_library_entries(adding: bool) {
                         true => Op::Upload(Upload::Link { ino: file, dir, name }),
                         false => Op::Delete(Delete::Unlink { dir, name }),
                     };
-                    client.call(op, Default::default(), &client.patience()).await?;
+                    client.requests().call(op, &client.patience()).await?;
                 }
                 Ok::<_, CallError>(())
             });

@@ -75,24 +75,26 @@ fn pjdfstest_passes() {
 /// A share hides setuid bits and device numbers, so some cases fail in any share.
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
-fn pjdfstest_passes_with_share_dirs_wherever_it_passes_in_a_share() {
+fn pjdfstest_passes_in_a_shared_folder_wherever_it_passes_in_a_mount_of_the_share() {
     let script = r#"
         run() { pjdfstest -c "$SCRATCH/pjdfstest.toml" -s /mnt/other -p "$@" 2>&1 | awk '$NF == "ok" { print $1 }'; }
         passes() { configure false; run "$1"; configure true; run "$1" erofs; }
         mkdir /mnt/kfs/suite
         kfs share /mnt/kfs/suite pjdmember >&2
-        passes /mnt/kfs/Shared/pjdowner/suite | sort > "$SCRATCH/in-share"
+        umount /mnt/kfs
+        mount -t kfs "$SOURCE/Shared/pjdowner/suite" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other"
+        passes /mnt/kfs | sort > "$SCRATCH/in-share"
         umount /mnt/kfs
         test "$(wc -l < "$SCRATCH/in-share")" -gt 300
 
-        mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other,share_dirs"
+        mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other"
         test ! -L /mnt/kfs/suite
         passes /mnt/kfs/suite | sort | comm -13 - "$SCRATCH/in-share"
         umount /mnt/kfs
     "#;
     shared().user_add("pjdmember").unwrap();
     let failed = in_namespace_within(2 * command::SCRIPT_BOUND, "pjdowner", &format!("{PROLOGUE}{PJDFSTEST}{script}"));
-    assert_eq!(failed, "", "these cases fail only with the option");
+    assert_eq!(failed, "", "these cases fail only in the owner's home");
 }
 
 #[test]

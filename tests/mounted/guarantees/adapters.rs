@@ -30,6 +30,8 @@ pub trait Adapter {
 
     fn copy_file(&self, cell: &Cell, from: &str, to: &str) -> Outcome;
 
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome;
+
     /// Removes a directory, and makes it again from a local tree.
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome;
 
@@ -43,13 +45,10 @@ pub trait Adapter {
         true
     }
 
-    /// Follows the advice of a failed `rebuild`, so that the members get the new files.
-    fn answer(&self, cell: &Cell, failure: &Outcome) {
-        let command = failure.text.split('`').find(|part| part.starts_with("kfs share --adopt")).expect("advice");
-        for check in ["kfs shares", "kfs doctor"] {
-            assert!(cell.job(check).text.contains(command), "{check}");
-        }
-        cell.sh(&format!("{command} --yes"));
+    /// Completes a failed `rebuild`, which has only emptied the shared folder.
+    fn finish_rebuild(&self, cell: &Cell, failure: &Outcome, local: &str, remote: &str) {
+        assert!(failure.text.contains("resource busy") || failure.text.contains("kfs unshare"), "{failure:?}");
+        cell.sh(&format!("kfs put -rT {local} /{remote}"));
     }
 }
 
@@ -68,18 +67,19 @@ impl Adapter for Mounted {
     }
 
     fn fetch(&self, cell: &Cell, remote: &str, local: &str) -> Outcome {
-        self.job(cell, &format!("cp -rL $M/{remote} {local}"))
+        self.job(cell, &format!("cp -r $M/{remote} {local}"))
     }
 
     fn copy_file(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
         self.job(cell, &format!("cp $M/{from} $M/{to}"))
     }
 
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
+        self.job(cell, &format!("mv $M/{from} $M/{to}"))
+    }
+
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome {
-        let outcome = self.job(cell, &format!("rm -r $M/{remote} && cp -r {local} $M/{remote}"));
-        let status = cell.job(&format!("kfs status {}", self.0.path().display()));
-        assert!(outcome.is_ok || status.text.contains("kfs share --adopt"), "{status:?}");
-        outcome
+        self.job(cell, &format!("rm -r $M/{remote} && cp -r {local} $M/{remote}"))
     }
 
     fn mirror(&self, cell: &Cell, local: &str, remote: &str) -> Option<Outcome> {
@@ -109,6 +109,10 @@ impl Adapter for Synced {
         Synced::job(cell, &format!("cp folder/{from} folder/{to}"))
     }
 
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
+        Synced::job(cell, &format!("mv folder/{from} folder/{to}"))
+    }
+
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome {
         Synced::job(cell, &format!("rm -r folder/{remote}; cp -r {local} folder/{remote}"))
     }
@@ -117,8 +121,8 @@ impl Adapter for Synced {
         Some(Synced::job(cell, &format!("rsync -a --delete {local}/ folder/{remote}")))
     }
 
-    fn answer(&self, cell: &Cell, failure: &Outcome) {
-        failure.failed_with("--allow-uploads");
+    fn finish_rebuild(&self, cell: &Cell, failure: &Outcome, _local: &str, _remote: &str) {
+        failure.failed_with("--allow-");
         cell.sh("kfs sync folder --once --allow-uploads --allow-deletes; kfs flush folder");
     }
 }
@@ -136,6 +140,10 @@ impl Adapter for Commands {
 
     fn copy_file(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
         cell.job(&format!("kfs cp /{from} /{to}"))
+    }
+
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
+        cell.job(&format!("kfs mv /{from} /{to}"))
     }
 
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome {
@@ -193,6 +201,10 @@ impl Adapter for Rust {
         Rust::job(cell, |kfs| kfs.copy(from, to))
     }
 
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
+        Rust::job(cell, |kfs| kfs.rename(from, to))
+    }
+
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome {
         Rust::job(cell, |kfs| {
             kfs.remove_all(remote)?;
@@ -228,6 +240,10 @@ impl Adapter for Python {
 
     fn copy_file(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
         Python::job(cell, &format!("fs.copy('/{from}', '/{to}')"))
+    }
+
+    fn rename(&self, cell: &Cell, from: &str, to: &str) -> Outcome {
+        Python::job(cell, &format!("fs.mv('/{from}', '/{to}')"))
     }
 
     fn rebuild(&self, cell: &Cell, local: &str, remote: &str) -> Outcome {

@@ -27,7 +27,7 @@ fn success_means_stored(cell: &Cell) {
     assert!(!outcome.is_ok, "{outcome:?}");
 }
 
-/// In a home, the job rebuilds the share's parent.
+/// In a home, the job rebuilds and renames the share's parent.
 fn sharing_never_ends_silently(cell: &Cell) {
     let folder = if cell.place == Place::Share { "work" } else { "work/site" };
     cell.sh(&format!(
@@ -38,16 +38,20 @@ fn sharing_never_ends_silently(cell: &Cell) {
     let adapter = cell.adapter();
     let outcome = adapter.rebuild(cell, "new/work", "work");
     if !outcome.is_ok {
-        outcome.failed_with("kfs ");
-        assert!(!seen().contains("new"), "a guess has shared the new directory");
-        adapter.answer(cell, &outcome);
+        assert!(!seen().contains("new"), "a failed job has published its files");
+        adapter.finish_rebuild(cell, &outcome, "new/work", "work");
     }
     assert_eq!(seen(), "new\n", "{outcome:?}");
+
+    adapter.rename(cell, "work", "moved").succeeded();
+    let moved = folder.replace("work", "moved");
+    cell.sh(&format!("kfs put -rT old /; echo later | kfs put - /{moved}/index"));
+    assert_eq!(seen(), "later\n", "members see the renamed folder, and not the new directory of its name");
     assert_eq!(cell.sh("kfs shares 2>&1 >/dev/null"), "");
 }
 
-/// In a home, the bad entry is a share that the user is locked out of. In a share, it is an unreadable source,
-/// or for an interface that uploads no trees, a locked share beside one that opens.
+/// In a home, the bad entry is a shared folder that the user has handed over and is locked out of. In a share, it is
+/// an unreadable source, or for an interface that uploads no trees, a locked share beside one that opens.
 fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
     cell.sh("mkdir -p src/{a,z}; echo a >src/a/file; echo z >src/z/file");
     if cell.place == Place::Share {
@@ -67,7 +71,7 @@ fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
         return;
     }
     cell.sh(
-        "member mkdir /bad; member share /bad $KFS_USER; ln -s .kfs-shared/$MEMBER/bad src/bad; kfs put -rT src /work",
+        "mkdir src/bad; kfs put -rT src /work; kfs share /work/bad $MEMBER; kfs share /work/bad --transfer $MEMBER",
     );
     reset_password(&cell.owner).finish().unwrap();
     cell.adapter().fetch(cell, "work", "copy").failed_with("bad");

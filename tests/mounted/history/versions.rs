@@ -7,7 +7,7 @@ use crate::{executable, mounted, shared};
 use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::tree::{self, Depth};
-use harness::{Cluster, Mount, Process, Scratch, run, sh};
+use harness::{Cluster, Mount, Scratch, run, sh};
 use std::fs;
 use std::path::Path;
 
@@ -21,30 +21,6 @@ pub fn script(cluster: &Cluster, mount: &Mount, body: &str, args: &[&Path]) -> S
         set -x"#
     );
     sh(mount.path(), &format!("{prelude}\n{body}"), args).unwrap()
-}
-
-/// Starts a server at an older machine version, and adds the user ann.
-fn start_held_back(cluster: &Cluster, version: &str) -> Process {
-    cluster.server_command(&["init"]).arg("--recovery").arg(cluster.dir().join("recovery.key")).finish().unwrap();
-    let mut command = cluster.server_command(&["run", "--machine-version", version]).command;
-    let server = Process::start("kfs-server", &mut command, &cluster.dir().join("held.log")).unwrap();
-    run::wait_for("the server", READY_BOUND, || server.output().contains("ready").then_some(())).unwrap();
-    cluster.user_add_unprotected("ann").unwrap();
-    server
-}
-
-#[test]
-fn paths_resolve_name_by_name_on_machine_version_6() {
-    let cluster = Cluster::bare(&executable(), Broker::shared).unwrap();
-    let _server = start_held_back(&cluster, "6");
-    cluster.user_add_unprotected("ben").unwrap();
-    let body = r#"
-        export KFS_BROKERS=$BROKERS KFS_USER=ann KFS_PASSWORD_FILE=$PASSWORD
-        kfs mkdir -p /a/b/c; echo text | kfs put - /a/b/c/file; kfs share /a/b ben
-        kfs cat /a/b/c/file; kfs cat /Shared/ann/b/c/file; kfs ls /a/b/c"#;
-    let shell = cluster.shell(body).env("BROKERS", cluster.broker.bootstrap());
-    let output = shell.env("PASSWORD", cluster.password_file("ann")).finish().unwrap().text();
-    assert!(output.trim_end().ends_with("text\ntext\nfile"), "{output}");
 }
 
 #[test]
@@ -131,20 +107,6 @@ fn only_the_mounts_owner_may_use_its_login() {
     let mount = shared().mount_for_all("lender", "allow_other").unwrap();
     let body = "echo x > f; fails 'only the owner' setpriv --reuid 65534 --regid 65534 --clear-groups kfs versions f";
     script(shared(), &mount, body, &[]);
-}
-
-#[test]
-fn a_held_back_cluster_asks_for_an_upgrade_and_has_versions_after_it() {
-    let mut cluster = Cluster::bare(&executable(), Broker::shared).unwrap();
-    let mut server = start_held_back(&cluster, "1");
-    cluster.kfs("ann", &["put", "-", "old"]).input("text").finish().unwrap();
-    cluster.kfs("ann", &["rm", "old"]).finish().unwrap();
-    let refused = cluster.kfs("ann", &["undelete", "old"]).run().unwrap();
-    assert!(refused.code() == 1 && refused.stderr.contains("upgrade all servers"), "{refused:?}");
-    server.stop(READY_BOUND).unwrap();
-    cluster.start_server().unwrap();
-    cluster.kfs("ann", &["undelete", "old"]).finish().unwrap();
-    assert_eq!(cluster.kfs("ann", &["get", "old", "-"]).finish().unwrap().text(), "text");
 }
 
 #[test]

@@ -66,7 +66,7 @@ fn no_synced_write_is_lost_and_all_mounts_recover() {
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_backlog_larger_than_a_fetch_arrives_at_half_a_megabit() {
-    use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics};
+    use kfs_kafka::{KafkaLog, KafkaSettings, create_topics};
     use proto::log::{Layout, Log, Start, Topic};
     let kafka = Kafka::start_far(Distance { rate: HALF_MBIT, ..NEAR }).unwrap();
     let settings = |brokers: String| KafkaSettings::new(brokers, "slow").with_layout(Layout::Small);

@@ -7,7 +7,7 @@ use crate::executable;
 use harness::Cluster;
 use harness::broker::Broker;
 use harness::tree::Random;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Layout, Log, LogError, Topic};
 use std::fs;
 

@@ -39,7 +39,7 @@ log_in() {
     add_user "$1" "$1"
     kfs login "$1@${SOURCE#*@}" --password-file - <<<"$password"
     mkdir -p ~/files
-    kfs-mount -o share_dirs ~/files
+    kfs-mount ~/files
 }
 
 test_server_guide() {
@@ -194,7 +194,8 @@ test_share_guide() {
     HOME=$PWD/bob log_in bob
     mkdir files/project
     open_page mount/docs/share.md
-    guide '^Share'
+    add_user carl carl
+    guide '^Share|^Run'
     HOME=$PWD/bob guide 'Open|Verify'
     [[ $(cat {files,bob}/project/review.txt | xargs) = 'looks good looks good' ]]
     guide '^End'

@@ -5,7 +5,7 @@
 use crate::executable;
 use harness::programs::Programs;
 use harness::{Scratch, command};
-use proto::config::{Config, Options};
+use kfs_config::{Config, Options};
 use std::fs;
 use std::path::Path;
 
@@ -126,6 +126,7 @@ fn keys(table: &str) -> Vec<String> {
         (scratch.join("config.toml"), if table.is_empty() { String::new() } else { format!("[{table}]") });
     fs::write(&file, header + "\nunknown = 1").unwrap();
     let error = Config::load(&Options { config: Some(file), ..Options::default() }).unwrap_err().to_string();
-    let (_, keys) = error.rsplit_once(": ").expect("the error lists the valid keys");
-    keys.split(", ").filter(|key| !key.starts_with('[')).map(str::to_owned).collect()
+    let (_, keys) = error.rsplit_once("expected one of ").expect("the error lists the valid keys");
+    let is_table = |key: &&str| ["kafka", "server", "mount", "topics"].contains(key);
+    keys.split(", ").map(|key| key.trim_matches('`')).filter(|key| !is_table(key)).map(str::to_owned).collect()
 }

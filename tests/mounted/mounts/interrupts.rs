@@ -6,7 +6,7 @@ mod written;
 
 use crate::executable;
 use harness::{Cluster, run};
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;

@@ -43,7 +43,7 @@ fn make_tree(user: &str, directories: usize) {
         let mut dirs = Vec::new();
         for number in 0..directories {
             let op = create(client.root(), format!("directory-{number:04}"), FileKind::Dir);
-            match client.call(op, Default::default(), &client.patience()).await.unwrap().outcome {
+            match client.requests().call(op, &client.patience()).await.unwrap().outcome {
                 Outcome::Entry(attr) => dirs.push(attr.ino),
                 other => panic!("{other:?}"),
             }
@@ -59,7 +59,7 @@ fn make_tree(user: &str, directories: usize) {
                     .step_by(CONCURRENCY)
                 {
                     let op = create(dir, format!("a-file-with-a-longer-name-{file:04}"), FileKind::File);
-                    client.call(op, Default::default(), &client.patience()).await.unwrap();
+                    client.requests().call(op, &client.patience()).await.unwrap();
                 }
             });
         }

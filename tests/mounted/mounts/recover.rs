@@ -3,7 +3,7 @@
 use crate::executable;
 use bytes::Bytes;
 use harness::Cluster;
-use kfs_client::{Client, JournalConfig, RequestOptions};
+use kfs_client::{Client, JournalConfig, Request, RequestOptions};
 use proto::chunk::ValuePurpose;
 use proto::message::{AttrChange, FallocateHow, FileKind, NewInode, Op, Owner, Piece, Source, Upload, WriteAt};
 use proto::{Ino, Name, SessionId};
@@ -36,8 +36,12 @@ impl ConflictingClient {
     fn change(&self, change: Upload, payload: Bytes) {
         let options =
             RequestOptions { time: self.client.now(), only_in: Some(SessionId::random()), local: None, known: None };
-        let refused =
-            self.runtime.block_on(async { self.client.submit_on(options, Op::Upload(change), payload).await });
+        let refused = self.runtime.block_on(async {
+            self.client
+                .requests()
+                .submit(Request::new(Op::Upload(change)).with_payload(payload).with_options(options))
+                .await
+        });
         refused.expect_err("it is not sent");
     }
 

@@ -39,13 +39,13 @@ fn a_warmed_tree_with_a_share_is_read_without_downloads() {
 
     // Only now, because the reads above could have prefetched it.
     owner.run("head -c 9M /dev/zero >outside; kfs flush .", &[]);
-    let options = format!("share_dirs,cache_dir={}", cache_dir(&owner, "warm-disk").display());
+    let options = format!("cache_dir={}", cache_dir(&owner, "warm-disk").display());
     let [first, second] = [(); 2].map(|()| shared().mount_with("warmer", &options).unwrap());
     owner.run(r#"kfs warm "$1" | grep '7 files cached on disk'; kfs warm "$2""#, &[first.path(), second.path()]);
     owner.run(compare, &[second.path()]);
     assert_eq!(downloaded(&second), 0);
 
-    member.run("kfs warm Shared | grep '600.00 KiB in 1 file '", &[]);
+    member.run("kfs warm Shared/ | grep '600.00 KiB in 1 file '", &[]);
 }
 
 #[test]

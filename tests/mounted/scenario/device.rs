@@ -39,8 +39,7 @@ impl Device {
 
     pub fn start(&mut self, cluster: &Cluster) -> Result<()> {
         if self.is_mount() {
-            let options = if self.user == "alice" { "noatime" } else { "noatime,share_links" };
-            self.mount = Some(cluster.mount_at(self.user, options, &self.dir)?);
+            self.mount = Some(cluster.mount_at(self.user, "noatime", &self.dir)?);
         } else {
             let mut sync = self.kfs(cluster, self.root, &["sync", "."]).command;
             self.sync = Some(Process::start(self.name, &mut sync, &cluster.dir().join(self.name))?);

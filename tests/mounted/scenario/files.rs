@@ -43,7 +43,7 @@ impl Content {
     }
 }
 
-/// Follows links to shares. Skips sync's state and trash, and temporary files.
+/// Follows the link `Shared`. Skips sync's state and trash, and temporary files.
 pub fn read(local: &Path, remote: &Path) -> io::Result<Files> {
     let mut files = Files::new();
     for entry in fs::read_dir(local)? {

@@ -2,24 +2,23 @@
 
 use crate::shared;
 use crate::sharing::shares::{User, mount};
-use harness::setup::SHARE_LINKS;
 
 #[test]
 fn sharing_refuses_until_history_has_space_for_the_original() {
-    let owner = User::unprotected("roomowner", SHARE_LINKS);
+    let owner = User::unprotected("roomowner", "rw");
     shared().user_add("roompeer").unwrap();
     shared().server_command(&["user", "history", "roomowner", "--limit", "1M"]).finish().unwrap();
     let body = r#"mkdir team; for file in team/film old; do head -c 600K /dev/urandom > $file; done
         kfs versions old; rm old; soon 'kfs history --json | grep -E "\"bytes\":6[0-9]{5}"'
         fails 'would expire.*history purge.*--limit 3M' kfs share team roompeer
         test -z "$(kfs shares)"; test "$(kfs ls --deleted)" = old
-        kfs history purge --yes old; kfs share team roompeer 2> $T/said; grep share_dirs $T/said"#;
+        kfs history purge --yes old; kfs share team roompeer; kfs shares | grep roompeer"#;
     owner.run(body, &[]);
 }
 
 #[test]
 fn sharing_waits_for_writers_on_any_mount_and_names_those_that_stay() {
-    let owner = User::with_options("busyowner", SHARE_LINKS);
+    let owner = User::new("busyowner");
     shared().user_add("busypeer").unwrap();
     let other = mount("busyowner", &owner.state, "");
     let body = r#"mkdir -p team/sub; touch team/{read,sub/idle}
@@ -27,7 +26,7 @@ fn sharing_waits_for_writers_on_any_mount_and_names_those_that_stay() {
         fails 'machine: /team/log, /team/sub/idle;' kfs share team busypeer; test -z "$(kfs shares)"
         exec 4>&-; kfs share team busypeer 3>&- 2> $T/said &
         soon 'grep waiting $T/said'; echo last >&3; exec 3>&-; wait $!
-        test -L team; grep last team/log"#;
+        grep last Shared/busyowner/team/log; soon 'grep last team/log'"#;
     owner.run(body, &[other.path()]);
 }
 

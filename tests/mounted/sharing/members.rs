@@ -1,4 +1,4 @@
-//! Users who leave shares, hide them, are disabled or have their password reset.
+//! Users who leave shares, are disabled or have their password reset.
 
 use crate::sharing::shares::User;
 use crate::{in_own_process, shared};
@@ -18,17 +18,17 @@ fn admin(args: &[&str]) -> String {
 }
 
 #[test]
-fn a_mirror_skips_hidden_shares_and_a_member_can_leave() {
+fn a_mirror_stays_out_of_shares_and_a_member_can_leave() {
     let [owner, member] = ["offerer", "leaver"].map(User::new);
     owner.run("mkdir -p team/sub; kfs share team leaver --rw; fails 'you own' kfs leave team", &[]);
-    let hidden = shared().mount_with("leaver", "hide_shares").unwrap();
+    let second = shared().mount("leaver").unwrap();
     let body = r#"team=Shared/offerer/team; mkdir -p $T/source/own; test -d "$1/$team/sub"
-        rsync -a --delete $T/source/ "$1/"; test "$(ls -A "$1") $(ls "$1/Shared")" = 'own offerer'
+        rsync -a --delete $T/source/ "$1/"; test "$(LC_ALL=C ls -A "$1" | xargs) $(ls "$1/$team")" = 'Shared own sub'
         fails 'not a share' kfs leave own; fails 'inside the share' kfs leave $team/sub
         fails 'only offerer' kfs rekey $team
         echo bye > $team/sub/note; kfs leave $team; kfs leave $team; test -z "$(kfs shares)"
         fails 'denied|No such' touch "$1/$team/late"; soon 'test ! -e Shared'"#;
-    member.run(body, &[hidden.path()]);
+    member.run(body, &[second.path()]);
     let body = r#"test "$(kfs shares | wc -l)" = 1; kfs rekey team | grep 'epoch 2'; kfs share team leaver"#;
     owner.run(body, &[]);
     member.run("grep bye Shared/offerer/team/sub/note; kfs status . > $T/status; ! grep 'not applied' $T/status", &[]);
@@ -144,15 +144,18 @@ fn a_reset_at_a_terminal_asks_before_it_renews_received_shares() {
 
 #[test]
 fn a_locked_share_fails_only_itself_and_is_not_opened_if_excluded() {
-    let [owner, member] = ["lockowner", "lockedout"].map(User::new);
-    owner.run("mkdir team; kfs share team lockedout", &[]);
-    member.run("mkdir -p d/{a,z}; touch d/{a,z}/f; ln -s .kfs-shared/lockowner/team d/team; kfs flush .", &[]);
+    shared().user_add("lockowner").unwrap();
+    let member = User::new("lockedout");
+    let body =
+        "mkdir -p d/{a,team,z}; touch d/{a,z}/f; kfs share d/team lockowner; kfs share d/team --transfer lockowner";
+    member.run(body, &[]);
     reset_password("lockedout").finish().unwrap();
     let body = r#"continues() { if kfs "$@" >out 2>log; then exit 1; fi; grep /d/team log; }
         continues find /d; grep /d/z/f out
         continues cp -r /d /copy; kfs stat /copy/{a,z}/f
-        kfs ls -R /d | grep -x /d/z:; kfs du /d
-        kfs get -r --exclude team/ /d got; kfs cp -rT /copy /d; kfs rm -r /d"#;
+        continues du /d; continues ls -R /d; grep -x /d/z: out
+        kfs get -r --exclude team/ /d got; kfs cp -rT /copy/a /d/a
+        continues rm -r /d; test "$(kfs ls /d)" = team"#;
     let mut shell = shared().shell(body).env("KFS_USER", "lockedout");
     shell.command.current_dir(member.state.path());
     shell.env("KFS_PASSWORD_FILE", shared().password_file("lockedout")).finish().unwrap();

@@ -29,10 +29,8 @@ fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
         kfs snapshot create daily; echo two > team/plan; grep one team/.kfs-history/daily/plan
         long=$(printf 'x%.0s' $(seq 128)); kfs snapshot create $long --at daily
         kfs restore team/plan --at $long; grep one team/plan; kfs snapshot delete $long
-        kfs get -r --at daily . $T/copy 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
-        kfs diff . --at daily 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
-        mkdir plain; kfs get -r --at now plain $T/plain 2> $T/said; test -z "$(grep 'not follow' $T/said)"
-        login kfs du / 2> $T/said; grep 'leaves out.*/Shared/partowner/team' $T/said
+        echo three > team/plan; kfs get -r --at daily . $T/copy; grep one $T/copy/team/plan
+        kfs diff . --at daily > $T/changes; grep team/plan $T/changes; login kfs du / | grep '1 file'
         fails 'snapshot name' kfs snapshot create a@b; kfs snapshot create daily --share team"#;
     owner.run(body, &[]);
     let body = r#"team=Shared/partowner/team; grep one $team/.kfs-history/partowner@daily/plan
@@ -90,6 +88,18 @@ fn a_restore_onto_the_link_of_a_deleted_share_fails() {
     let body = r#"mkdir team; touch team/plan; kfs snapshot create old; rm -r team; ln -s .kfs-shared/deadlink/team team
         fails 'remove the link' kfs restore /team --at old; fails 'remove the link' kfs undelete /team/plan"#;
     User::new("deadlink").run(body, &[]);
+}
+
+#[test]
+fn a_restore_of_the_parent_publishes_no_earlier_file_and_spares_a_transferred_share() {
+    let [giver, _taker] = ["parentgiver", "parenttaker"].map(User::new);
+    let body = r#"mkdir -p top/team; touch top/mine top/team/secret; kfs snapshot create private; rm top/team/secret
+        kfs share top/team parenttaker --rw
+        fails 'nothing was restored' kfs restore top --at private; test ! -e top/team/secret
+        kfs share top/team --transfer parenttaker; kfs snapshot create given; rm top/mine; touch top/team/later
+        kfs get -r --at given top $T/saved; test -e $T/saved/mine -a -d $T/saved/team
+        kfs restore top --at given --delete; soon 'test -e top/mine'; test -e top/team/later"#;
+    giver.run(body, &[]);
 }
 
 #[test]

@@ -2,7 +2,6 @@
 
 use crate::{in_own_process, shared};
 use harness::cluster::READY_BOUND;
-use harness::setup::SHARE_LINKS;
 use harness::tree::{self, Depth};
 use harness::{Mount, Scratch, run, sh};
 use std::fs::{self, File};
@@ -63,7 +62,7 @@ pub fn mount(user: &str, state: &Scratch, path: &str) -> Mount {
 pub fn mount_with(user: &str, state: &Scratch, path: &str, options: &str) -> Mount {
     let dir = shared().mountpoint().unwrap();
     let mut command = shared().command("kfs-mount");
-    command.args(["-o", &harness::setup::mount_options(options)]);
+    command.args(["-o", options]);
     command.env("XDG_STATE_HOME", state.path()).env("KFS_PASSWORD_FILE", shared().password_file(user));
     harness::command::run(command.arg(shared().source(user) + path).arg(&dir), READY_BOUND).unwrap().done().unwrap();
     Mount::at(&dir).expect("is mounted")
@@ -144,7 +143,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
     let source = owner.state.join("source");
     tree::make(&source, 25, 65).unwrap();
     for (round, (step, delay_ms)) in
-        [("copying", 0), ("copying", 60), ("now links", 0), ("removing", 5)].into_iter().enumerate()
+        [("copying", 0), ("copying", 60), ("removing", 0), ("removing", 5)].into_iter().enumerate()
     {
         let name = format!("dir{round}");
         owner.run(r#"cp -a $T/source "$1"; echo one > "$1/edited"; touch -d @1 "$1/edited""#, &[Path::new(&name)]);
@@ -164,13 +163,13 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
         member.run(r#"test "$(ls -A Shared/killed/$1)" = "$(ls -A "$2")""#, &[Path::new(&name), &source]);
     }
     tree::lists(owner.mount.path(), &["Shared", "dir0", "dir1", "dir2", "dir3"].map(AsRef::as_ref)).unwrap();
-    // Listings omit the originals, but `du` counts them.
-    owner.run("login kfs du / | grep '4 files and 1 directories'", &[]);
+    // Listings omit the originals, but `kfs shares` names them.
+    owner.run(r#"test -z "$(kfs shares 2>&1 >/dev/null)""#, &[]);
 }
 
 #[test]
 fn refused_shares_are_explained_and_change_nothing() {
-    let owner = User::unprotected("refused", SHARE_LINKS);
+    let owner = User::unprotected("refused", "rw");
     shared().user_add("refusedpeer").unwrap();
     shared().server_command(&["user", "quota", "refused", "--bytes", "1M"]).finish().unwrap();
     let body = r#"peer=refusedpeer; mkdir -p a/b/c other/b large; echo x > a/b/file; head -c 600K /dev/urandom > large/file
@@ -190,7 +189,7 @@ fn refused_shares_are_explained_and_change_nothing() {
         echo x > a/b/secret; fails locked flock a/b/file kfs share a/b $peer; rm a/b/secret; kfs snapshot create old
         key=$(kfs share a/b $peer | grep -oE '[0-9a-f-]{35}')
         test -z "$(kfs ls --deleted -l a/b | grep -v ^@home)"; test "$(kfs get --at old /a/b/file -)" = x
-        kfs restore a --at old; test -L a/b
+        kfs restore a/b/file --at old; kfs shares --json | grep -F '"folder":"/a/b"'
         fails nested kfs share a $peer; fails nested kfs share a/b/c $peer
         fails --name kfs share other/b $peer
         fails 'not a member' kfs unshare a/b nobody
@@ -222,7 +221,7 @@ fn locks_versions_watch_sync_and_file_commands_work_in_a_share() {
         grep one $T/local/doc; grep mine $theirs/synced
         echo put | login kfs put - /$team/a; login kfs mkdir -p /$team/d/e; login kfs mv /$team/a /$team/d
         test "$(login kfs get /$team/d/a -) $(login kfs ls /Shared/teamowner)" = 'put team'
-        fails 'into or out of' login kfs mv /$team/d /d; fails 'no such' login kfs mkdir -p /Shared/typo/x
+        fails 'no such' login kfs mkdir -p /Shared/typo/x
         fails cross-device ln $team/doc home; mv $team/d/a .; grep put a"#;
     member.run(body, &[owner.mount.path()]);
     owner.run(
@@ -233,8 +232,8 @@ fn locks_versions_watch_sync_and_file_commands_work_in_a_share() {
 }
 
 #[test]
-fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
-    let owner = User::with_options("linker", SHARE_LINKS);
+fn folders_show_their_shares_from_any_mount_and_after_a_move() {
+    let owner = User::new("linker");
     shared().user_add("linkpeer").unwrap();
     let body = r#"mkdir -p Shared public/deep/team private; cd public/deep/team
         echo x > file; chmod 4755 file; mkdir sub; ln file sub/second; setfattr -n user.a -v 1 file; setfacl -d -m u:5:r .
@@ -244,11 +243,10 @@ fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
         fails Stale dd conv=fsync of=/dev/fd/3 <<< late
         mv public/deep/team public/; cd public/team; getfacl -n . | grep default:user:5
         test "$(stat -c '%a %h' file) $(getfattr --only-values -n user.a sub/second)" = '755 2 1'
-        test "$(ls -A "$1" | xargs)" = '.kfs-shared Shared private public'"#;
+        test "$(ls -A "$1" | xargs)" = 'Shared private public'"#;
     owner.run(body, &[owner.mount.path()]);
-    let [public, team] =
-        ["/public", "/public/team/sub"].map(|path| mount_with("linker", &owner.state, path, SHARE_LINKS));
-    let body = r#"grep x "$1/team/file"; test "$(ls "$1/.kfs-shared/linker")" = team
+    let [public, team] = ["/public", "/public/team/sub"].map(|path| mount("linker", &owner.state, path));
+    let body = r#"grep x "$1/team/file"; test ! -e "$1/.kfs-shared/linker/private"
         fails denied ln -s .kfs-shared/linker/private "$1/link"
         kfs versions "$1/team/file"; kfs versions "$2/second"; echo y > "$2/second"; grep y public/team/file"#;
     owner.run(body, &[public.path(), team.path()]);

@@ -62,7 +62,10 @@ fn a_backup_under_load_restores_everything_onto_an_empty_broker() {
     assert_eq!(new.kfs("ann", &["get", "--at", "first", "/note", "-"]).finish().unwrap().text(), "one\n");
     new.kfs("ann", &["undelete", "/gone"]).finish().unwrap();
     assert_eq!(sh(ann.path(), "echo more >> team/plan; cat note gone", &[]).unwrap(), "two\ndeleted\n");
-    assert_eq!(fs::read_to_string(bob.join("Shared/ann/team/plan")).unwrap(), "plan\nmore\n");
+    assert!(fs::read(bob.join("Shared/ann/team/plan")).is_err(), "the membership is suspended");
+    new.kfs("ann", &["share", "--confirm"]).finish().unwrap();
+    let read = || fs::read_to_string(bob.join("Shared/ann/team/plan")).ok();
+    assert_eq!(run::wait_for("the confirmation", READY_BOUND, read).unwrap(), "plan\nmore\n");
     assert!(fs::write(bob.join("Shared/ann/team/plan"), "").is_err(), "the share is still read-only");
     assert!(new.server_command(&["user", "list"]).finish().unwrap().text().contains(&(10_u64 << 30).to_string()));
     [ann, bob].iter().for_each(|mount| mount.unmount().unwrap());

@@ -1,12 +1,11 @@
 //! Full disks under a mount's journal and under the server.
 
 use crate::executable;
-use bytes::Bytes;
 use harness::broker::Broker;
 use harness::cluster::{Mount, READY_BOUND};
 use harness::tree::Random;
 use harness::{Cluster, run, sh};
-use kfs_client::{JournalConfig, RequestOptions};
+use kfs_client::{JournalConfig, Request, RequestOptions};
 use proto::message::{Delete, Op};
 use proto::{Name, SessionId};
 use std::fs;
@@ -90,7 +89,7 @@ fn flushes_fail_while_a_conflict_cannot_be_saved() {
         let options =
             RequestOptions { time: client.now(), only_in: Some(SessionId::random()), local: None, known: None };
         let unlink = Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"rejected").unwrap() });
-        client.submit_on(options, unlink, Bytes::new()).await.expect_err("it is not sent");
+        client.requests().submit(Request::new(unlink).with_options(options)).await.expect_err("it is not sent");
         client.close().await;
     });
 

@@ -162,6 +162,8 @@ fn assert_restored(cluster: &mut Cluster, round: u64) {
         assert!(fs::read(ann.join(&name)).unwrap() == content, "{name} of round {round}");
     }
     assert_eq!(cluster.kfs("ann", &["get", "--at", "draft", "/note", "-"]).finish().unwrap().text(), expected);
+    assert!(cluster.kfs("bob", &["ls", "/Shared/ann/team"]).run().unwrap().stderr.contains("suspended"));
+    cluster.kfs("ann", &["share", "--confirm"]).finish().unwrap();
     assert_eq!(cluster.kfs("bob", &["get", "/Shared/ann/team/plan", "-"]).finish().unwrap().text(), expected);
     cluster.kfs("ann", &["undelete", "/gone"]).finish().unwrap();
     sh(ann.path(), &format!("grep final note; seq {round} 9999 | cmp - gone"), &[]).unwrap();

@@ -111,21 +111,20 @@ fn a_shared_folder_returns_with_its_files() {
         "is_back() { kfs sync . --once; cat work/team/{1,sub/2}; test ! -e old; }
          remove() { rm -r $1; kfs sync . --once --allow-deletes; }
          is_back; kfs snapshot create good
+         remove work; test -d work/team; test ! -e work/team/1; kfs undelete -r work; is_back
+         kfs unshare work/team agree-member
          mv work old; kfs sync . --once
-         fails 'kfs mv /s/old/team /s/work/team' kfs restore work --at good
+         says 'gets a copy' kfs restore work --at good; kfs sync . --once; cat work/team/1; remove work
          kfs restore . --at good --delete; is_back
          remove work/team; fails 'undelete /s/work/team. first' kfs undelete work/team/1
          kfs undelete work/team; is_back
-         remove work; kfs undelete work; is_back
+         remove work; test ! -e work; kfs undelete work; is_back
          remove work/team; kfs undelete -r work/team; is_back
          remove work; kfs restore . --at good; is_back
+         kfs share work/team agree-member --rw
          mv work old; kfs sync . --once; kfs restore . --at good --delete; is_back",
     );
     assert_eq!(member.output("ls /Shared/agree-owner/team"), "1\nsub\n");
-    member.output("rm /Shared/agree-owner/team/1");
-    owner.output("rm /s/work/team");
-    owner.output("undelete /s/work/team");
-    assert_eq!(owner.output("ls /s/work/team"), "sub\n", "only the link was removed");
 }
 
 #[test]

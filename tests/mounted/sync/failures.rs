@@ -198,7 +198,7 @@ fn files_that_a_server_restore_has_lost_are_uploaded_again() {
 
 #[test]
 fn files_that_do_not_fit_the_quota_are_not_sent() {
-    use proto::log::kafka::{KafkaLog, KafkaSettings};
+    use kfs_kafka::{KafkaLog, KafkaSettings};
     use proto::log::{Log, Topic};
 
     let cluster = harness::Cluster::start_with(&crate::executable(), harness::broker::Broker::shared).unwrap();

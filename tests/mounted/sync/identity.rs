@@ -28,10 +28,15 @@ fn a_share_stays_one_through_a_swap_and_the_loss_of_its_link() {
     let (owner, member, share) = with_share("sync-relink");
     owner.sh("cd a; mv team t; mv mine team; mkdir mine; mv t mine/inner");
     owner.sync(&["a"]);
+    assert_eq!(owner.output("ls /s/team") + &member.output(&format!("ls {share}")), "file\n1\n2\n");
+    owner.output("unshare /s/mine/inner sync-relink-member");
     owner.output("rm -r /s/mine");
     owner.sh("touch a/mine/inner/3");
     owner.sync(&["a"]);
-    assert_eq!(owner.output("ls /s/team") + &member.output(&format!("ls {share}")), "file\n1\n2\n3\n");
+    owner.output(&format!("share {share} sync-relink-member"));
+    assert_eq!(member.output(&format!("ls {share}")), "3\n");
+    // The new link is the share's folder.
+    owner.fails("rm -r /s/mine", "with members");
 }
 
 #[test]

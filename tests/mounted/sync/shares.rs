@@ -24,7 +24,65 @@ fn a_directory_keeps_syncing_after_it_is_shared() {
     owner.sh("mv a/renamed gone");
     eventually("the hold", || owner.status("a")["held_deletions"] == 4);
     owner.output("sync a --allow-deletes");
-    eventually("the deletion", || owner.output("ls /s") == "other\n");
+    eventually("the empty folder", || owner.home.join("a/renamed").exists());
+    assert_eq!(owner.output("ls /s") + &member.output("ls /Shared/sync-owner/team"), "other\nrenamed\n");
+    owner.output("flush a");
+}
+
+#[test]
+fn a_new_pairing_enters_only_the_users_own_folders() {
+    let [owner, member] = ["sync-aliased", "sync-rooted"].map(|name| User::add(shared(), name));
+    let link = "ln -s .kfs-shared/sync-aliased/team a/alias";
+    owner.sh("mkdir -p a/team; touch a/team/file");
+    owner.pair(&["a"]);
+    owner.output("share /s/team sync-rooted --rw");
+    owner.sh(link);
+    owner.sync(&["a"]);
+    owner.pair(&["b"]);
+    owner.sh("test -L a/alias; test -L b/alias; test -f b/team/file; rm b/alias");
+    owner.output("flush b");
+    assert_eq!(owner.output("ls /s") + &owner.output("ls /s/team"), "team\nfile\n");
+
+    member.sh(&format!("mkdir a; {link}"));
+    for folder in ["a", "b"] {
+        member.output(&format!("sync {folder} --once --init /"));
+        assert_eq!(member.sh(&format!("ls {folder}; test -L {folder}/alias")), "alias\n");
+    }
+}
+
+#[test]
+fn a_link_is_followed_where_the_folder_has_a_directory() {
+    let [owner, member] = ["sync-lender", "sync-linker"].map(|name| User::add(shared(), name));
+    owner.sh("mkdir a; touch a/file");
+    owner.pair(&["a"]);
+    owner.output("share /s sync-linker --rw");
+    member.sh("mkdir -p a/team s; ln -s .kfs-shared/sync-lender/s s/team");
+    member.output("put -r s /");
+    member.pair(&["a"]);
+    member.output("mv /s/team /s/crew");
+    member.sh("touch a/team/new");
+    member.sync(&["a"]);
+    assert_eq!(member.sh("ls a a/crew") + &owner.output("ls /s"), "a:\ncrew\n\na/crew:\nfile\nnew\nfile\nnew\n");
+
+    member.sh("rm a/.kfs/state");
+    member.sync(&["a"]);
+    assert_eq!(member.sh("ls a a/crew"), "a:\ncrew\n\na/crew:\nfile\nnew\n");
+}
+
+#[test]
+fn a_full_share_keeps_moved_files_until_its_limit_grows() {
+    let [owner, _] = ["sync-capped", "sync-capped-peer"].map(|name| User::add(shared(), name));
+    owner.sh("mkdir -p a/team; head -c 900K /dev/urandom >a/video");
+    owner.pair(&["a"]);
+    owner.output("share /s/team sync-capped-peer");
+    owner.output("share /s/team --limit 500K");
+    let _syncer = owner.keep_syncing("a");
+    owner.sh("mv a/video a/team/; echo private >a/note");
+    eventually("the error", || owner.status("a")["errors"].to_string().contains("share limit"));
+    owner.fails("flush a", "team/video");
+    assert_eq!(owner.output("ls /s") + &owner.sh("ls a/team"), "note\nteam\nvideo\nvideo\n");
+    owner.output("share /s/team --limit 5M");
+    eventually("the move", || owner.output("ls /s") + &owner.output("ls /s/team") == "note\nteam\nvideo\n");
 }
 
 #[test]
@@ -80,6 +138,7 @@ fn losing_a_linked_share_deletes_nothing_and_stops_no_other_path() {
     owner.output("share /s sync-leaver --rw");
     let mount = shared().mount("sync-leaver").unwrap();
     sh(mount.path(), "mkdir s; ln -s .kfs-shared/sync-host/s s/team; sync s", &[]).unwrap();
+    member.sh("mkdir -p {a,b}/team");
     member.pair(&["a", "b"]);
     mount.unmount().unwrap();
 
@@ -103,4 +162,10 @@ fn losing_a_linked_share_deletes_nothing_and_stops_no_other_path() {
     assert_eq!(member.sh("cat {a,b}/team/file; echo new >a/team/new"), "kept\nkept\n");
     owner.output("share /s sync-leaver --rw");
     eventually("the upload", || owner.output("ls /s") == "file\nnew\n");
+
+    // A member's link stays like a folder, so that a directory that is made again still reaches the others.
+    member.sync(&["b"]);
+    member.sh("rm -r b/team");
+    member.output("sync b --once --allow-deletes");
+    assert_eq!(member.sh("ls b/team") + &owner.output("ls /s"), "");
 }

@@ -1,10 +1,10 @@
-//! Many small files: the records that they take, and older clusters.
+//! Many small files: the records that they take, and the descriptors.
 
 use super::User;
 use harness::Cluster;
-use harness::broker::{Broker, Kind};
+use harness::broker::Kind;
 use harness::tree::Random;
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
 use std::collections::BTreeSet;
 use std::fs;
@@ -49,20 +49,6 @@ fn small_files_share_records_in_both_directions() {
     let renamed = BTreeSet::from_iter(renamed.filter_map(|line| line.split(' ').find(|word| word.starts_with("to="))));
     assert!(renamed.len() <= 1, "only the file over 64 KiB needs a temporary name: {renamed:?}");
     assert!(dump.contains("size=1024"), "{dump}");
-}
-
-#[test]
-fn small_files_arrive_on_machine_version_2() {
-    let mut cluster = Cluster::bare(&crate::executable(), Broker::shared).unwrap();
-    cluster.run_args = vec!["--machine-version", "2"];
-    cluster.init_and_start().unwrap();
-    let user = User::unprotected(&cluster, "small");
-    write_files(&user, 9);
-    for command in COMMANDS {
-        user.output(command);
-    }
-    user.assert_equal("a", "b");
-    user.assert_equal("a/1", "c");
 }
 
 #[test]

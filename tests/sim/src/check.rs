@@ -55,8 +55,6 @@ pub struct RunFacts<'a> {
     pub may_lose: bool,
     /// Whether clients can replay every change that the log has lost.
     pub copies_survive: bool,
-    /// The machine version at the start.
-    pub version: u32,
     /// Whether the run had no fault that a program may notice.
     pub is_fault_free: bool,
     /// Whether content was damaged or lost.
@@ -306,7 +304,7 @@ fn segments<'a>(history: &'a Inner, known: &RunFacts<'_>) -> Vec<Segment<'a>> {
 }
 
 fn replay(segment: &Segment<'_>, known: &RunFacts<'_>) -> Result<Model, String> {
-    let mut model = Model::new(known.root, known.version);
+    let mut model = Model::new(known.root);
     let plaintext = |applied: &Applied| plaintext(applied, known.keys, known.chunks);
     let before = known.before.iter().map(|(at, applied)| (at, applied));
     for (at, applied) in before.chain(segment.applied.iter().map(|(at, applied)| (at, *applied))) {

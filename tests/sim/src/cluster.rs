@@ -12,6 +12,7 @@ use super::servers::{self, FollowUp, Servers};
 use super::template::{Setup, Template, scratch, template};
 use super::trace::Trace;
 use super::work::{Pace, StepQueue, Work};
+use kfs_base::mutex::lock;
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret, WaitLimit};
 use kfs_fs::{DirBounds, Fs, FsConfig, MergeFrom, Owners};
 use kfs_machine::limits::{Limits, limits, set_limits};
@@ -19,7 +20,6 @@ use proto::clock::Clock;
 use proto::log::{Log, Topic};
 use proto::login::DeviceCredential;
 use proto::message::UserName;
-use proto::mutex::lock;
 use proto::planted::Bug;
 use proto::simulation::{Node, Simulation, observe, plant};
 use server::ServerConfig;
@@ -96,7 +96,7 @@ pub fn run(plan: &Plan, is_traced: bool) -> Report {
 
 /// [`run`], with a bug planted in the real code.
 pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
-    let template = template(plan.servers.count, plan.servers.supports, plan.setup);
+    let template = template(plan.servers.count, plan.setup);
     simulate(plan, is_traced, bug, async |trace: &Trace| World::run(plan, template, trace).await)
 }
 
@@ -378,8 +378,8 @@ impl<'a> World<'a> {
             let Some(process) = &client.process else { continue };
             let connected = lock(&process.client).clone();
             if let Some(connected) = connected {
-                connected.drain(Duration::from_secs(120)).await;
-                let left = connected.unanswered();
+                connected.durability().drain(Duration::from_secs(120)).await;
+                let left = connected.durability().unanswered();
                 if !left.is_empty() {
                     return Err(format!("client {} still waits for {left:?}", client.number));
                 }
@@ -437,7 +437,6 @@ impl<'a> World<'a> {
             may_lose: self.plan.servers.count > 1
                 || self.plan.faults.iter().any(|fault| fault.what.can_lose_unsaved_state()),
             copies_survive,
-            version: self.plan.servers.supports,
             is_fault_free: self.plan.is_fault_free(),
             may_lack_content: self.servers.has_flipped() || self.servers.has_lost_uploads(),
             may_lack_space: self.plan.may_lack_space(),
@@ -483,19 +482,15 @@ impl<'a> World<'a> {
             dirs: self.plan.large_dirs.map(large_dirs).unwrap_or_default(),
             merge_from: self.plan.merges.then_some(MergeFrom { in_a_row: 2, in_all: 2 }),
             inline_bytes: self.plan.inline_bytes,
+            bursts: self.plan.announces_bursts(number),
+            guard_saves: self.plan.setup == Setup::Readme,
             ..fs_config()
         };
         let Plan { pace_ms, holds_ms, reads_back, .. } = *self.plan;
         let (client, pace) = (Arc::new(Mutex::new(None)), Pace { pace_ms, holds_ms, reads_back });
         let working = node.spawn(
             &tokio::runtime::Handle::current(),
-            run_client(
-                (config, fs_config, self.plan.announces_bursts(number), self.plan.setup),
-                client.clone(),
-                self.history.clone(),
-                number,
-                (state.todo.clone(), pace),
-            ),
+            run_client((config, fs_config), client.clone(), self.history.clone(), number, (state.todo.clone(), pace)),
         );
         state.process = Some(ClientProcess { node, log, client, working });
     }
@@ -676,7 +671,7 @@ enum Due {
 
 /// Runs a mount from login until its workers have finished.
 async fn run_client(
-    (config, fs_config, announces_bursts, setup): (ClientConfig, FsConfig, bool, Setup),
+    (config, fs_config): (ClientConfig, FsConfig),
     place: Arc<Mutex<Option<Client>>>,
     history: History,
     number: usize,
@@ -695,12 +690,6 @@ async fn run_client(
             let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &wait_limit()).await else {
                 continue;
             };
-            if announces_bursts {
-                fs.enable_bursts();
-            }
-            if setup == Setup::Readme {
-                fs.guard_saves();
-            }
             if let Ok(work) = Work::begin(fs, history.clone(), number, pace).await {
                 break work;
             }

@@ -71,18 +71,20 @@ impl Work {
 
     async fn counting(&self, count: Count) -> Result<Counted, FsError> {
         let (fs, p) = (&self.fs, &WaitLimit::within(OP_TIMEOUT));
-        let made = self.kernel.changing(fs.create(CALLER, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
+        let made = self.kernel.changing(fs.files().create(CALLER, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
         let opened = match made {
             // Like the kernel, repeat the lookup and open the existing file.
-            Err(error) if error.is(Refusal::Exists) => fs.open(fs.lookup(ROOT, NAME, p).await?.ino, false, p).await?,
+            Err(error) if error.is(Refusal::Exists) => {
+                fs.files().open(fs.names().lookup(ROOT, NAME, p).await?.ino, false, p).await?
+            }
             made => made?.1,
         };
         let kind = if count.kind == Kind::Range { LockKind::OpenFile } else { LockKind::Flock };
         tokio::time::sleep(Duration::from_millis(count.open_ms.into())).await;
         let call = LockCall { owner: opened.handle, kind: Some(kind), pid: 0, range: LockRange::WHOLE };
         let counted = self.count_locked(opened.handle, call, count, p).await;
-        let flushed = fs.flush(opened.handle, p).await;
-        fs.release(opened.handle)?;
+        let flushed = fs.files().flush(opened.handle, p).await;
+        fs.files().release(opened.handle)?;
         flushed?;
         counted
     }
@@ -91,7 +93,7 @@ impl Work {
         let mode = if count.looks { LockMode::Shared } else { LockMode::Exclusive };
         let waits = count.give_up_ms.map_or(LOCK_WAIT, |ms| Duration::from_millis(ms.into()));
         let until = WaitLimit::within(LOCK_WAIT).or(Arc::new(move || Box::pin(tokio::time::sleep(waits))));
-        let locked = self.fs.lock(handle, call, mode, true, &until).await;
+        let locked = self.fs.files().lock(handle, call, mode, true, &until).await;
         if count.give_up_ms.is_none()
             && let Err(error) = &locked
             && (matches!(error, FsError::Call(CallError::Interrupted)) || error.is(Refusal::Cancelled))
@@ -107,15 +109,15 @@ impl Work {
             self.history.violated(format!("under a lock the counter was {value} and then {again}"));
         }
         if !count.looks {
-            self.fs.write(handle, 0, &(value + 1).to_le_bytes(), p).await?;
+            self.fs.files().write(handle, 0, &(value + 1).to_le_bytes(), p).await?;
         }
         let to = self.history.moment();
-        self.fs.unlock(handle, call, p).await?;
+        self.fs.files().unlock(handle, call, p).await?;
         Ok(Counted { value, looked: count.looks, from, to })
     }
 
     async fn counter(&self, handle: u64, p: &WaitLimit) -> Result<u64, FsError> {
-        let read = self.fs.read(handle, 0, 8, p).await?;
+        let read = self.fs.files().read(handle, 0, 8, p).await?;
         let mut bytes = [0; 8];
         bytes[..read.len()].copy_from_slice(&read);
         Ok(u64::from_le_bytes(bytes))

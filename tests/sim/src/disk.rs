@@ -6,11 +6,11 @@
 
 use super::objects::{self, SimObjects};
 use super::rng::Rng;
+use kfs_base::mutex::lock;
 use proto::message::DiskSpace;
-use proto::mutex::lock;
 use proto::simulation::Node;
 use redb::{Database, DatabaseError, StorageBackend};
-use server::disk::{Databases, Disk};
+use server::storage::disk::{Databases, Disk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -35,7 +35,7 @@ pub fn check_server(
     settled: bool,
     is_excused: impl Fn(&ChunkName) -> bool,
 ) -> Result<(), String> {
-    let report = server::check::check(data, None, &disk.disk());
+    let report = server::state::check::check(data, None, &disk.disk());
     let report = report.map_err(|error| format!("what the server keeps cannot be checked: {error}"))?;
     let violations = report.violations();
     let lost = report.packs.missing.iter().chain(&report.packs.damaged).filter(|name| is_excused(name)).count() as u64;

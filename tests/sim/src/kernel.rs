@@ -2,11 +2,11 @@
 //! and inode locks.
 
 use super::rng::Rng;
+use kfs_base::mutex::lock;
 use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{DirEntry, Fs, KernelInvalidation, Stat};
 use proto::message::Refusal;
-use proto::mutex::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl Kernel {
         state.inodes.retain(|ino, _| !gone.contains(ino));
         drop(state);
         for ino in gone {
-            fs.forgotten(ino);
+            fs.cached().forgotten(ino);
         }
     }
 
@@ -95,7 +95,7 @@ impl Kernel {
             return Ok(known);
         }
         let (showing, changes) = (fs.showing(), self.state().changes);
-        let found = match fs.lookup(dir, name, p).await {
+        let found = match fs.names().lookup(dir, name, p).await {
             Ok(stat) => Some(stat),
             Err(error) if error.is(Refusal::NotFound) => None,
             Err(error) => return Err(error),
@@ -118,7 +118,7 @@ impl Kernel {
             return Ok(stat.clone());
         }
         let (showing, changes) = (fs.showing(), self.state().changes);
-        let stat = fs.getattr(ino, p).await?;
+        let stat = fs.attributes().getattr(ino, p).await?;
         let mut state = self.state();
         if state.changes == changes {
             state.inodes.insert(ino, (stat.clone(), Instant::now() + showing.attributes(&stat)));
@@ -135,7 +135,7 @@ impl Kernel {
         p: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         let (showing, changes) = (fs.showing(), self.state().changes);
-        let entries = fs.readdir(handle, offset, true, p).await?;
+        let entries = fs.directories().readdir(handle, offset, true, p).await?;
         let mut state = self.state();
         state.referenced.extend(entries.iter().flat_map(|entry| &entry.stat).map(|stat| stat.ino));
         if state.changes == changes {

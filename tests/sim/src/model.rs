@@ -174,10 +174,9 @@ enum Verdict {
 }
 
 impl Model {
-    pub fn new(root: Ino, version: u32) -> Model {
+    pub fn new(root: Ino) -> Model {
         let mut model = Model::default();
-        model.authors.spans_epochs = version >= 2;
-        let is_private = kfs_machine::Feature::PrivateHomes.is_in(version) && !root.namespace().is_share();
+        let is_private = !root.namespace().is_share();
         model.inodes.insert(root.0, Inode::new(FileKind::Dir, if is_private { 0o700 } else { 0o755 }));
         model.record_version(Position::default(), root.0);
         model

@@ -4,12 +4,11 @@ use super::cluster::wait_limit;
 use super::model::{Model, Times, put};
 use super::work::TEST_XATTR;
 use anyhow::{Context, Result, bail, ensure};
-use kfs_client::{Client, ExtensionError, Reply, part};
+use kfs_client::{CallError, Client, Reply, Request, part};
 use proto::Position;
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    Attr, Extension, FileKind, HistoryRequest, HistoryResponse, Mark, MarkId, Op, Outcome, Refusal, Response, View,
-    When,
+    Attr, Extension, FileKind, HistoryRequest, HistoryResponse, Mark, MarkId, Outcome, Refusal, Response, View, When,
 };
 use std::collections::BTreeMap;
 
@@ -27,10 +26,7 @@ pub struct PastInode {
 
 /// Reads evenly spaced marks, then a snapshot of one after a purge. Skips content if a fault may have destroyed some.
 pub async fn read(client: &Client, with_content: bool) -> Result<Vec<PastInode>> {
-    let newest = match resolve(client, When::Now).await {
-        Err(error) if matches!(error.downcast_ref(), Some(ExtensionError::Unsupported)) => return Ok(Vec::new()),
-        newest => newest?.context("the current tree has no mark")?,
-    };
+    let newest = resolve(client, When::Now).await?.context("the current tree has no mark")?;
     let mut inodes = Vec::new();
     let mut snapshot = None;
     for id in (1..=SAMPLES).map(|sample| MarkId(newest.id.0 * sample / (SAMPLES + 1))).chain([newest.id]) {
@@ -114,7 +110,7 @@ async fn read_file(client: &Client, mark: Mark, attr: &Attr) -> Result<Vec<u8>> 
         for extent in extents {
             let sealed = match extent.inline {
                 Some((at, len)) => part(&reply.payload, at, len).context("short payload")?,
-                None => client.download(&extent.chunk, Some(0), &wait_limit()).await?,
+                None => client.content().download(&extent.chunk, Some(0), &wait_limit()).await?,
             };
             let plain = client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?;
             put(
@@ -132,11 +128,15 @@ async fn read_file(client: &Client, mark: Mark, attr: &Attr) -> Result<Vec<u8>> 
 }
 
 async fn view(client: &Client, mark: Mark, view: View) -> Result<Reply> {
-    Ok(client.call_extended(Op::View(view), Extension::At { mark, cache: false }, &wait_limit()).await?)
+    Ok(client
+        .requests()
+        .call(Request::from(view).with_modifier(Extension::At { mark, cache: false }), &wait_limit())
+        .await?)
 }
 
 async fn history(client: &Client, request: HistoryRequest) -> Result<Response> {
-    Ok(client.request(Extension::History(request), &wait_limit()).await?)
+    let reply = client.requests().call(Extension::History(request), &wait_limit()).await?;
+    Response::decode(&reply.payload).context("the reply has no response")
 }
 
 async fn resolve(client: &Client, when: When) -> Result<Option<Mark>> {
@@ -148,8 +148,8 @@ async fn resolve(client: &Client, when: When) -> Result<Option<Mark>> {
 }
 
 fn ignore(error: anyhow::Error, refusal: Refusal) -> Result<()> {
-    match error.downcast_ref() {
-        Some(ExtensionError::Call(call)) if call.refusal() == Some(refusal) => Ok(()),
+    match error.downcast_ref::<CallError>() {
+        Some(call) if call.refusal() == Some(refusal) => Ok(()),
         _ => Err(error),
     }
 }

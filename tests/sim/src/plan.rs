@@ -562,6 +562,12 @@ impl Plan {
             Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => {
                 Plan { holds_ms: None, ..plan }
             }
+            // The checker notices only a reservation that is spent beyond the quota, so keep lowering that.
+            Bug::ReserveNotSpent => {
+                let quota =
+                    |turn: u64| Quota { bytes: Some(if turn.is_multiple_of(2) { 10 << 20 } else { 1 }), inodes: None };
+                Plan { quotas: (0..9).map(|turn| (turn * 400, quota(turn))).collect(), ..plan }
+            }
             _ => Plan { large_dirs: None, merges: false, holds_ms: None, ..plan },
         }
     }

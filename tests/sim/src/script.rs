@@ -13,7 +13,7 @@ use super::servers::{FollowUp, Servers};
 use super::template::{Setup, Template, scratch, template};
 use super::trace::Trace;
 use kfs_client::{Client, ClientConfig, JournalConfig};
-use kfs_fs::Fs;
+use kfs_fs::{Fs, FsConfig};
 use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::NamespaceId;
 use proto::log::{REQUEST_PARTITIONS, Topic};
@@ -61,12 +61,10 @@ impl Mount {
     /// Replaces [`Mount::fs`] with a share.
     pub async fn enter_share(&mut self, share: NamespaceId, journal: Option<JournalConfig>) {
         let home = self.fs.client().clone();
+        let config = self.fs.config().clone();
         let opening = self.spawn(async move {
             let client = home.open_share(share, journal).await.expect("opens the share");
-            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit())
-                .await
-                .inspect(Fs::guard_saves)
-                .expect("opens its root")
+            Fs::open_root(client, config, Path::new("/"), &wait_limit()).await.expect("opens its root")
         });
         self.fs = opening.await.expect("mounts");
     }
@@ -90,27 +88,26 @@ impl Drop for Mount {
 }
 
 impl Script {
-    /// Runs `test` in virtual time at a machine version. The server checkpoints once a minute, unless a client asks.
-    pub fn run<T>(version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        Script::run_with(Setup::Readme, version, test)
+    /// Runs `test` in virtual time. The server checkpoints once a minute, unless a client asks.
+    pub fn run<T>(test: impl AsyncFnOnce(&mut Script) -> T) -> T {
+        Script::run_with(Setup::Readme, test)
     }
 
-    pub fn run_with<T>(setup: Setup, version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        Script::run_on(template(1, version, setup), version, test)
+    pub fn run_with<T>(setup: Setup, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
+        Script::run_on(template(1, setup), test)
     }
 
-    fn run_on<T>(template: &'static Template, version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        Script::run_configured(template, version, |_| (), test)
+    fn run_on<T>(template: &'static Template, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
+        Script::run_configured(template, |_| (), test)
     }
 
     fn run_configured<T>(
         template: &'static Template,
-        version: u32,
         configure: impl FnOnce(&mut Servers),
         test: impl AsyncFnOnce(&mut Script) -> T,
     ) -> T {
         let mut plan = Plan::draw(0);
-        (plan.servers.count, plan.servers.supports, plan.servers.upkeep_ms) = (1, version, 30_000);
+        (plan.servers.count, plan.servers.upkeep_ms) = (1, 30_000);
         let (_simulation, before) = (Simulation::begin(0), limits());
         set_limits(Limits { checkpoint_every: Duration::from_secs(60), ..SHORT_LIMITS });
         let result = runtime(0).block_on(async {
@@ -137,6 +134,19 @@ impl Script {
 
     /// Like [`Script::mount`], with `distance` added to each round trip.
     pub async fn mount_at(&self, number: u32, distance: Duration, configure: impl FnOnce(&mut ClientConfig)) -> Mount {
+        self.mount_with(number, distance, configure, |_| ()).await
+    }
+
+    /// Like [`Script::mount_at`], with other settings of the filesystem.
+    pub async fn mount_with(
+        &self,
+        number: u32,
+        distance: Duration,
+        configure: impl FnOnce(&mut ClientConfig),
+        configure_fs: impl FnOnce(&mut FsConfig),
+    ) -> Mount {
+        let mut fs_config = FsConfig { guard_saves: true, ..fs_config() };
+        configure_fs(&mut fs_config);
         let node = Node::new();
         let log = Arc::new(self.bus.log(&format!("client{number}"), node.clone()));
         if !distance.is_zero() {
@@ -147,10 +157,7 @@ impl Script {
         configure(&mut config);
         let mounting = node.spawn(&tokio::runtime::Handle::current(), async {
             let client = Client::connect(config).await.expect("logs in");
-            Fs::open_root(client, fs_config(), Path::new("/"), &wait_limit())
-                .await
-                .inspect(Fs::guard_saves)
-                .expect("opens the root")
+            Fs::open_root(client, fs_config, Path::new("/"), &wait_limit()).await.expect("opens the root")
         });
         Mount { fs: mounting.await.expect("mounts"), node, log }
     }

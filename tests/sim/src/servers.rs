@@ -11,17 +11,18 @@ use super::plan::{ACTIVE_SERVER, FaultKind, Forwarding, Plan};
 use super::rng::Rng;
 use super::template::{Template, scratch};
 use epoch::{NewEpoch, StartAction};
+use kfs_base::mutex::lock;
+use kfs_machine::MACHINE_VERSION;
 use proto::ServerId;
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::log::{Log, LogError};
 use proto::message::{DiskSpace, Quota, UserName};
-use proto::mutex::lock;
 use proto::simulation::Node;
 use server::admin::{Admin, epoch_of};
-use server::data::{DataError, Identity};
-use server::replica::ReplicaTiming;
-use server::state_copy::receive::take;
+use server::services::state_copy::receive::take;
+use server::state::replica::ReplicaTiming;
+use server::storage::data::{DataError, Identity};
 use server::{ServerConfig, ServerError, Tasks};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -68,8 +69,6 @@ pub struct Servers {
     rules: ReplicaTiming,
     forwarding: Forwarding,
     link: Link,
-    /// The machine version at the start.
-    supports: u32,
     /// The time of every clock at the start of the run.
     base_ms: i64,
     machines: Vec<Machine>,
@@ -177,7 +176,7 @@ impl Servers {
                 disk,
                 skew_ms: Arc::default(),
                 process: None,
-                supports: plan.servers.supports,
+                supports: MACHINE_VERSION,
                 is_lost: false,
                 may_be_deregistered: false,
                 restart_at_us: None,
@@ -192,7 +191,6 @@ impl Servers {
             rules: plan.servers.rules(),
             forwarding: plan.servers.forwarding,
             link: Box::new(|_, log| log),
-            supports: plan.servers.supports,
             base_ms: START_TIME_MS + (template.ends_us / 1000) as i64,
             machines: machines.collect(),
             has_flipped: false,
@@ -427,7 +425,7 @@ impl Servers {
             FaultKind::ServerCrash { for_ms } => self.crash(number, for_ms),
             FaultKind::ServerRestart { for_ms } => self.restart(number, for_ms),
             FaultKind::ServerUpgrade { for_ms } => {
-                self.machines[number].supports = self.supports + 1;
+                self.machines[number].supports = MACHINE_VERSION + 1;
                 self.restart(number, for_ms)
             }
             FaultKind::ServerPause { for_ms } => self.pause(number, for_ms),

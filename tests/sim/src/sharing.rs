@@ -16,7 +16,6 @@ use super::trace::Trace;
 use anyhow::{Error, Result, ensure};
 use device::Worker;
 use kfs_client::{Client, JournalConfig};
-use kfs_machine::MACHINE_VERSION;
 use ledger::{DeviceId, Ledger};
 use proto::message::Role;
 use proto::simulation::Node;
@@ -34,7 +33,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(900);
 /// Runs one seed on this thread.
 pub fn run_sharing(seed: u64, is_traced: bool) -> Report {
     let mut plan = Plan::draw(seed);
-    (plan.servers.count, plan.servers.supports, plan.append_time) = (2, MACHINE_VERSION, true);
+    (plan.servers.count, plan.append_time) = (2, true);
     let template = users_template(plan.servers.count);
     simulate(&plan, is_traced, None, async |trace: &Trace| {
         trace.decrypt_with(template.cluster.clone());
@@ -85,7 +84,7 @@ impl Scenario<'_> {
             devices.iter().filter(|(id, _)| id.number == 0).map(|(_, home)| home.clone()).collect();
         let (mut workers, until) = (Vec::new(), Instant::now() + WORK_TIME);
         for (owner, home) in users.iter().enumerate().take(OWNERS) {
-            let share = home.create_share(&Name::new(b"share")?, home.root()).await?.namespace;
+            let share = home.account().create_share(&Name::new(b"share")?, home.root()).await?.namespace;
             self.ledger.change_role(share, owner, Some(Role::Owner), async {}).await;
             for member in (0..users.len()).filter(|member| *member != owner) {
                 let (ledger, users) = (self.ledger.clone(), users.clone());
@@ -105,7 +104,7 @@ impl Scenario<'_> {
             tasks.spawn(async move {
                 sleep(after).await;
                 let revoke = async {
-                    while home.revoke_device(&name).await.is_err() {
+                    while home.account().revoke_device(&name).await.is_err() {
                         sleep(Duration::from_secs(1)).await;
                     }
                 };
@@ -171,14 +170,14 @@ async fn manage(
     mut rng: Rng,
     until: Instant,
 ) -> Result<()> {
-    let (owner, key) = (&users[owner], users[member].own_key());
+    let (owner, key) = (&users[owner], users[member].account().own_key());
     while Instant::now() < until {
         let role = *rng.pick(&[None, Some(Role::Reader), Some(Role::Writer), Some(Role::Writer)]);
         let change = async {
             loop {
                 let result = match role {
-                    Some(role) => owner.grant_share(share, &key, role).await,
-                    None => owner.revoke_share(share, &key.name).await,
+                    Some(role) => owner.account().grant_share(share, &key, role).await,
+                    None => owner.account().revoke_share(share, &key.name).await,
                 };
                 match result {
                     Err(error) if error.refusal().is_none() => sleep(Duration::from_secs(1)).await,

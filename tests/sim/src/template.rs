@@ -11,7 +11,6 @@ use super::trace::Trace;
 use super::work::dir_name;
 use kfs_client::{Client, ClientConfig, Secret};
 use kfs_fs::{Caller, Fs, ROOT};
-use kfs_machine::MACHINE_VERSION;
 use proto::Position;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
@@ -20,10 +19,10 @@ use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{Quota, UserName};
 use proto::simulation::{Node, Simulation, observe};
 use serde::{Deserialize, Serialize};
+use server::Tasks;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
-use server::data::{Identity, epoch, init_with_layout, join};
-use server::{ServerConfig, Tasks};
+use server::storage::data::{Identity, epoch, init_with_layout, join};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -79,27 +78,25 @@ pub fn layout() -> Layout {
     *LAYOUT.get_or_init(Layout::default)
 }
 
-/// The cached template for a server count and machine version. It is identical in every process.
-pub fn template(servers: u8, version: u32, setup: Setup) -> &'static Template {
-    const KINDS: usize = MAX_SERVERS * MACHINE_VERSION as usize;
-    static TEMPLATES: [[OnceLock<Template>; 2]; KINDS] = [const { [const { OnceLock::new() }; 2] }; KINDS];
+/// The cached template for a server count and setup. It is identical in every process.
+pub fn template(servers: u8, setup: Setup) -> &'static Template {
+    static TEMPLATES: [[OnceLock<Template>; 2]; MAX_SERVERS] = [const { [const { OnceLock::new() }; 2] }; MAX_SERVERS];
     let servers = usize::from(servers);
-    TEMPLATES[(version as usize - 1) * MAX_SERVERS + servers - 1][setup as usize]
-        .get_or_init(|| build(servers, version, setup, false))
+    TEMPLATES[servers - 1][setup as usize].get_or_init(|| build(servers, setup, false))
 }
 
 /// A template with three users, who have two devices each.
 pub fn users_template(servers: u8) -> &'static Template {
     static TEMPLATES: [OnceLock<Template>; MAX_SERVERS] = [const { OnceLock::new() }; MAX_SERVERS];
-    TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, Setup::Readme, true))
+    TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), Setup::Readme, true))
 }
 
-fn build(servers: usize, version: u32, setup: Setup, has_more_users: bool) -> Template {
+fn build(servers: usize, setup: Setup, has_more_users: bool) -> Template {
     // Use a new thread, because the caller's may already be running a simulation.
     let made = std::thread::spawn(move || {
         let _simulation = Simulation::begin(1);
         kfs_machine::limits::set_limits(super::integrity::SHORT_LIMITS);
-        runtime(0).block_on(make(servers, version, setup, has_more_users))
+        runtime(0).block_on(make(servers, setup, has_more_users))
     });
     made.join().expect("a cluster without faults can be made")
 }
@@ -119,7 +116,7 @@ fn set_private(file: &Path) {
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).expect("one's own file");
 }
 
-async fn make(servers: usize, version: u32, setup: Setup, has_more_users: bool) -> Template {
+async fn make(servers: usize, setup: Setup, has_more_users: bool) -> Template {
     let (scratch, history) = (scratch(), History::default());
     let observer = history.clone();
     observe(move |seen| observer.observe(seen));
@@ -139,7 +136,6 @@ async fn make(servers: usize, version: u32, setup: Setup, has_more_users: bool) 
         let (node, disk) = (Node::new(), SimDisk::new());
         let log = Arc::new(bus.log("server", node.clone()));
         let config = server_config(place, &disk, Clock::new(|| i128::from(START_TIME_MS) * 1_000_000), true);
-        let config = ServerConfig { supports: version, ..config };
         let server = node.enter(|| Tasks::start(&config, log.clone())).expect("starts");
         while !server.is_ready() {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -167,9 +163,7 @@ async fn make(servers: usize, version: u32, setup: Setup, has_more_users: bool) 
     for devices in devices.iter().filter(|_| setup == Setup::Readme) {
         let user = UserName::new(&devices[0].user).expect("a name");
         admin.user_quota(&user, |_| README_QUOTA).await.expect("sets the quota");
-        if version >= 3 {
-            admin.protect_history(&user, PROTECT_MS).await.expect("protects");
-        }
+        admin.protect_history(&user, PROTECT_MS).await.expect("protects");
     }
 
     let log = Arc::new(bus.log("first", Node::new()));
@@ -178,7 +172,7 @@ async fn make(servers: usize, version: u32, setup: Setup, has_more_users: bool) 
     let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &wait_limit()).await.expect("opens");
     for number in 1..DIRS {
         let who = Caller { uid: 1000, gid: 1000, umask: 0 };
-        fs.mkdir(who, ROOT, &dir_name(number), 0o755, &wait_limit()).await.expect("makes");
+        fs.names().mkdir(who, ROOT, &dir_name(number), 0o755, &wait_limit()).await.expect("makes");
     }
     drop(fs);
     client.close().await;
@@ -227,7 +221,7 @@ async fn add_spare_device(bus: &Bus, user: &str) -> DeviceCredential {
     let config = client_config(Arc::new(bus.log(user, Node::new())), &spare, clock, None);
     let config = ClientConfig { secret: Secret::Password(PASSWORD.to_owned().into()), ..config };
     let client = Client::connect(config).await.expect("logs in");
-    client.add_device(&spare).await.expect("registers");
+    client.account().add_device(&spare).await.expect("registers");
     client.close().await;
     spare
 }

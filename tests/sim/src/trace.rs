@@ -1,8 +1,8 @@
 //! The readable event log of a run. Nothing is formatted unless tracing is enabled.
 
+use kfs_base::mutex::lock;
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
-use proto::mutex::lock;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -18,7 +18,7 @@ struct Inner {
     hash: blake3::Hasher,
     count: u64,
     /// Decrypts records, like `kfs-server log dump`.
-    reading: Option<server::trace::Trace>,
+    reading: Option<server::cli::trace::Trace>,
 }
 
 impl Trace {
@@ -43,7 +43,7 @@ impl Trace {
     /// Sets the key with which traced records are decrypted.
     pub fn decrypt_with(&self, cluster: ClusterKey) {
         if self.is_kept {
-            self.lock().reading = Some(server::trace::Trace::new(cluster));
+            self.lock().reading = Some(server::cli::trace::Trace::new(cluster));
         }
     }
 

@@ -7,11 +7,11 @@ use super::kernel::Kernel;
 use super::model::Times;
 use super::plan::{DIRS, Deep, Place, RenameMode, Step};
 use super::rng::Rng;
+use kfs_base::mutex::lock;
 use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, Fs, NewNode, ROOT, SetAttr, Stat};
 use proto::message::{FileKind, Refusal, RenameHow, XattrHow};
-use proto::mutex::lock;
 use proto::{Ino, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -72,7 +72,7 @@ impl Work {
     pub async fn begin(fs: Fs, history: History, client: usize, pace: Pace) -> Result<Work, FsError> {
         let mut found = vec![ROOT];
         for number in 1..DIRS {
-            found.push(fs.lookup(ROOT, &dir_name(number), &WaitLimit::within(OP_TIMEOUT)).await?.ino);
+            found.push(fs.names().lookup(ROOT, &dir_name(number), &WaitLimit::within(OP_TIMEOUT)).await?.ino);
         }
         let kernel = Kernel::attach(&fs, client, pace.pace_ms);
         Ok(Work { fs, kernel, history, client, pace, dirs: found, writers: Arc::default() })
@@ -102,32 +102,35 @@ impl Work {
         match step {
             Step::Create(at) => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text(), self.named(at), fs.mknod(CALLER, self.dir(at), &name(at), node, p)).await;
+                self.make(text(), self.named(at), fs.names().mknod(CALLER, self.dir(at), &name(at), node, p)).await;
             }
             Step::CreateIn(at, number) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
                     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
                     let name = inner_name(*number);
-                    self.make(text(), (found.ino, name.clone()), fs.mknod(CALLER, found.ino, &name, node, p)).await;
+                    self.make(text(), (found.ino, name.clone()), fs.names().mknod(CALLER, found.ino, &name, node, p))
+                        .await;
                 }
             }
             Step::UnlinkIn(at, number) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
                     let name = inner_name(*number);
-                    self.change_names(text(), vec![(found.ino, name.clone())], fs.unlink(found.ino, &name, p)).await;
+                    self.change_names(text(), vec![(found.ino, name.clone())], fs.names().unlink(found.ino, &name, p))
+                        .await;
                 }
             }
             Step::Mkdir(at) => {
-                self.make(text(), self.named(at), fs.mkdir(CALLER, self.dir(at), &name(at), 0o755, p)).await
+                self.make(text(), self.named(at), fs.names().mkdir(CALLER, self.dir(at), &name(at), 0o755, p)).await
             }
             Step::Symlink(at) => {
-                self.make(text(), self.named(at), fs.symlink(CALLER, self.dir(at), &name(at), b"target", p)).await
+                self.make(text(), self.named(at), fs.names().symlink(CALLER, self.dir(at), &name(at), b"target", p))
+                    .await
             }
             Step::Unlink(at) => {
-                self.change_names(text(), vec![self.named(at)], fs.unlink(self.dir(at), &name(at), p)).await
+                self.change_names(text(), vec![self.named(at)], fs.names().unlink(self.dir(at), &name(at), p)).await
             }
             Step::Rmdir(at) => {
-                self.change_names(text(), vec![self.named(at)], fs.rmdir(self.dir(at), &name(at), p)).await
+                self.change_names(text(), vec![self.named(at)], fs.names().rmdir(self.dir(at), &name(at), p)).await
             }
             Step::Rename(from, to, how) => {
                 let how = match how {
@@ -137,12 +140,16 @@ impl Work {
                 };
                 let (from, to) = (self.named(from), self.named(to));
                 let names = vec![from.clone(), to.clone()];
-                self.change_names(text(), names, fs.rename((from.0, &from.1), (to.0, &to.1), how, p)).await;
+                self.change_names(text(), names, fs.names().rename((from.0, &from.1), (to.0, &to.1), how, p)).await;
             }
             Step::Link(from, to) => {
                 if let Some(found) = self.lookup(from).await {
-                    self.change_names(text(), vec![self.named(to)], fs.link(found.ino, self.dir(to), &name(to), p))
-                        .await;
+                    self.change_names(
+                        text(),
+                        vec![self.named(to)],
+                        fs.names().link(found.ino, self.dir(to), &name(to), p),
+                    )
+                    .await;
                 }
             }
             Step::Chmod(at, mode) => {
@@ -155,9 +162,11 @@ impl Work {
                     let marking = Box::pin(async {
                         match mark {
                             Some(mark) => {
-                                fs.setxattr(found.ino, TEST_XATTR, mark.to_string().as_bytes(), XattrHow::Set, p).await
+                                fs.attributes()
+                                    .setxattr(found.ino, TEST_XATTR, mark.to_string().as_bytes(), XattrHow::Set, p)
+                                    .await
                             }
-                            None => fs.removexattr(found.ino, TEST_XATTR, p).await,
+                            None => fs.attributes().removexattr(found.ino, TEST_XATTR, p).await,
                         }
                     });
                     self.change(text(), self.kernel.changing(self.kernel.with_inode_lock(found.ino, marking))).await;
@@ -232,7 +241,11 @@ impl Work {
 
     async fn chmod(&self, text: String, ino: u64, mode: u32) {
         let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &WaitLimit::within(OP_TIMEOUT));
-        self.change(text, self.kernel.changing(self.kernel.with_inode_lock(ino, self.fs.setattr(ino, set, p)))).await;
+        self.change(
+            text,
+            self.kernel.changing(self.kernel.with_inode_lock(ino, self.fs.attributes().setattr(ino, set, p))),
+        )
+        .await;
     }
 
     /// Runs a step on a nested path, if its parent directories exist.
@@ -248,11 +261,13 @@ impl Work {
         let (name, wait_limit) = (name(&(0, *last)), WaitLimit::within(OP_TIMEOUT));
         match what {
             Deep::Mkdir => {
-                self.make(text, (dir, name.clone()), self.fs.mkdir(CALLER, dir, &name, 0o755, &wait_limit)).await
+                self.make(text, (dir, name.clone()), self.fs.names().mkdir(CALLER, dir, &name, 0o755, &wait_limit))
+                    .await
             }
             Deep::Create => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text, (dir, name.clone()), self.fs.mknod(CALLER, dir, &name, node, &wait_limit)).await;
+                self.make(text, (dir, name.clone()), self.fs.names().mknod(CALLER, dir, &name, node, &wait_limit))
+                    .await;
             }
             Deep::Look => {
                 self.lookup_name(dir, &name).await;
@@ -333,7 +348,9 @@ impl Work {
     async fn truncate(&self, text: String, ino: u64, size: u64) {
         let (writers, set) = (self.all_writers(), SetAttr { size: Some(size), ..SetAttr::default() });
         let cut = async {
-            let stat = self.with_inode_lock(ino, self.fs.setattr(ino, set, &WaitLimit::within(OP_TIMEOUT))).await?;
+            let stat = self
+                .with_inode_lock(ino, self.fs.attributes().setattr(ino, set, &WaitLimit::within(OP_TIMEOUT)))
+                .await?;
             Ok((!self.history.has_submitted()).then_some(Stat { size, ..stat }))
         };
         let done = |seen: &Option<Stat>| match seen {
@@ -434,7 +451,7 @@ impl Work {
     async fn read_xattr(&self, ino: u64) {
         let server_ino = self.server_ino(ino);
         let looking = async {
-            match self.fs.getxattr(ino, TEST_XATTR, &WaitLimit::within(OP_TIMEOUT)).await {
+            match self.fs.attributes().getxattr(ino, TEST_XATTR, &WaitLimit::within(OP_TIMEOUT)).await {
                 Ok(mark) => Ok(Some(mark)),
                 Err(FsError::NoAttribute) => Ok(None),
                 Err(error) => Err(error),
@@ -451,7 +468,7 @@ impl Work {
     pub async fn list(&self, dir: u64) -> Option<BTreeMap<Vec<u8>, u64>> {
         let server_dir = self.server_ino(dir);
         let listing = async {
-            let handle = self.fs.opendir(dir);
+            let handle = self.fs.directories().opendir(dir);
             let (mut names, mut offset) = (BTreeMap::new(), 0);
             loop {
                 let wait_limit = WaitLimit::within(OP_TIMEOUT);
@@ -460,7 +477,7 @@ impl Work {
                 offset = last.offset;
                 names.extend(entries.into_iter().map(|entry| (entry.name, entry.ino)));
             }
-            self.fs.releasedir(handle)?;
+            self.fs.directories().releasedir(handle)?;
             names.remove(&b"."[..]);
             names.remove(&b".."[..]);
             Ok(names)

@@ -23,8 +23,8 @@ use proto::{
     Epoch, Ino, LogTime, Name, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId, Time,
 };
 use serde::Serialize;
-use server::disk::Disk;
-use server::store::{Checkpoint, PartitionStore, WrittenCheckpoint};
+use server::storage::disk::Disk;
+use server::storage::store::{Checkpoint, PartitionStore, WrittenCheckpoint};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -174,6 +174,7 @@ impl World {
             volatile: true,
             from: None,
             uploads_lost: false,
+            is_restore: false,
         };
         let head = head(Kind::Server, NamespaceId(0), RunId::random().0, 0);
         let key = world.cluster.server_key(EPOCH);

@@ -15,7 +15,7 @@ fn main() -> ExitCode {
         Some("hello") => return hello::main().report(),
         _ => {}
     }
-    proto::exit::now(harness::programs::dispatch().unwrap_or_else(|| {
+    kfs_base::exit::now(harness::programs::dispatch().unwrap_or_else(|| {
         if std::env::args_os().nth(1).is_some_and(|mode| mode == "with-kafka") {
             return harness::services::with_kafka(std::env::args_os().skip(2)).report();
         }

@@ -5,7 +5,7 @@ use super::tools::Tools;
 use super::{Extras, Kafka, Listeners, PASSWORD, USER, addresses};
 use crate::Scratch;
 use anyhow::Result;
-use proto::mutex::lock;
+use kfs_base::mutex::lock;
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};

@@ -37,7 +37,7 @@ impl Recording {
     /// Records this version with locks held and changes unsent.
     pub async fn make_busy(scratch: &Scratch) -> Result<Recording> {
         let data = scratch.join("data");
-        server::data::init(&data, &scratch.join("recovery.key"))?;
+        server::storage::data::init(&data, &scratch.join("recovery.key"))?;
         let mount_dir = data.join(MOUNT_DIR);
         std::fs::create_dir(&mount_dir)?;
         let device = DeviceCredential {
@@ -73,13 +73,13 @@ impl Recording {
         let recorded_tree = tree(&holder).await?;
         let mut unsent = Vec::new();
         for (name, bytes) in JOURNALED {
-            let (_, file) = killed.create(CALLER, ROOT, name.as_bytes(), 0o644, NEW, &wait_limit()).await?;
+            let (_, file) = killed.files().create(CALLER, ROOT, name.as_bytes(), 0o644, NEW, &wait_limit()).await?;
             unsent.push((file.handle, content(bytes)));
         }
         disconnect.send(true)?;
         for (handle, content) in unsent {
-            killed.write(handle, 0, &content, &wait_limit()).await?;
-            let synced = tokio::time::timeout(SETTLE, killed.fsync(handle, &wait_limit())).await;
+            killed.files().write(handle, 0, &content, &wait_limit()).await?;
+            let synced = tokio::time::timeout(SETTLE, killed.files().fsync(handle, &wait_limit())).await;
             ensure!(synced.is_err(), "fsync returned although the mount is disconnected");
         }
         server.crash();
@@ -94,13 +94,13 @@ impl Recording {
         ensure!(usage.quota == QUOTA, "the quota changed to {:?}", usage.quota);
 
         let (client, fs) = device_mount(log, &data.join(MOUNT_DIR)).await?;
-        client.sync(&wait_limit()).await?;
+        client.durability().sync(&wait_limit()).await?;
         let found = tree(&fs).await?;
         for (name, bytes) in JOURNALED.into_iter().chain([CACHED]) {
             let node = found.get(&format!("/{name}")).with_context(|| format!("the file {name} is missing"))?;
             ensure!(node.content == Some(*blake3::hash(&content(bytes)).as_bytes()), "the file {name} differs");
         }
-        ensure!(fs.tier().is_some_and(|cache| cache.status().hits > 0), "the disk cache was not used");
+        ensure!(fs.config().tier.as_ref().is_some_and(|cache| cache.status().hits > 0), "the disk cache was not used");
         drop(fs);
         client.close().await;
         Ok(server.stop()?)
@@ -111,20 +111,20 @@ impl Recording {
 async fn contend(holder: &Fs, waiter: &Fs, name: &str) -> Result<()> {
     let p = &wait_limit();
     let ino = write(holder, ROOT, name, b"first version").await?;
-    let waiting = waiter.open(ino, false, p).await?.handle;
-    waiter.write(waiting, 0, b"second version", p).await?;
-    waiter.fsync(waiting, p).await?;
+    let waiting = waiter.files().open(ino, false, p).await?.handle;
+    waiter.files().write(waiting, 0, b"second version", p).await?;
+    waiter.files().fsync(waiting, p).await?;
 
     let lock = LockCall { owner: 1, kind: Some(LockKind::Flock), pid: 1, range: LockRange::WHOLE };
-    let held = holder.open(ino, false, p).await?.handle;
-    holder.lock(held, lock, LockMode::Exclusive, true, p).await?;
+    let held = holder.files().open(ino, false, p).await?.handle;
+    holder.files().lock(held, lock, LockMode::Exclusive, true, p).await?;
     let waiter = waiter.clone();
-    tokio::spawn(async move { waiter.lock(waiting, lock, LockMode::Exclusive, true, &wait_limit()).await });
+    tokio::spawn(async move { waiter.files().lock(waiting, lock, LockMode::Exclusive, true, &wait_limit()).await });
     tokio::time::sleep(SETTLE).await;
 
-    let dir = holder.mkdir(CALLER, ROOT, format!("{name}.d").as_bytes(), 0o755, p).await?.ino;
+    let dir = holder.names().mkdir(CALLER, ROOT, format!("{name}.d").as_bytes(), 0o755, p).await?.ino;
     write(holder, dir, "delegated", &content(5_000)).await?;
-    Ok(holder.client().sync(p).await?)
+    Ok(holder.client().durability().sync(p).await?)
 }
 
 async fn device_mount(log: Arc<dyn Log>, dir: &Path) -> Result<(Client, Fs)> {

@@ -2,7 +2,7 @@
 
 use super::{Node, client_config, filesystem, tree, wait_limit};
 use anyhow::{Context, Result, bail, ensure};
-use kfs_client::{Client, ClientConfig, ExtensionError};
+use kfs_client::{Client, ClientConfig};
 use proto::log::Log;
 use proto::message::{
     Extension, FileKind, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, Snapshot, UserName, When,
@@ -30,7 +30,7 @@ impl History {
     pub(super) async fn read(log: Arc<dyn Log>, namespace: &str) -> Result<History> {
         let (user, share) = namespace.split_once('/').unwrap_or((namespace, ""));
         let home = Client::connect(ClientConfig { user: UserName::new(user)?, ..client_config(log)? }).await?;
-        let client = match home.shares().await?.iter().find(|info| info.name.as_bytes() == share.as_bytes()) {
+        let client = match home.account().shares().await?.iter().find(|info| info.name.as_bytes() == share.as_bytes()) {
             Some(info) => home.open_share(info.namespace, None).await?,
             None => home.clone(),
         };
@@ -70,7 +70,7 @@ impl History {
             marks.push(match send_request(client, HistoryRequest::Resolve(When::Mark(id))).await? {
                 Some(HistoryResponse::Mark(mark)) => {
                     // The caches belong to the filesystem, so one session can serve all marks.
-                    client.pin(mark);
+                    client.requests().pin(mark);
                     let fs = filesystem(client.clone(), None).await?;
                     Some((mark, tree(&fs).await.with_context(|| format!("cannot read {mark:?}"))?))
                 }
@@ -99,9 +99,10 @@ impl History {
 
 /// `None` stands for `NotFound`.
 async fn send_request(client: &Client, request: HistoryRequest) -> Result<Option<HistoryResponse>> {
-    match client.request(Extension::History(request), &wait_limit()).await {
-        Ok(Response::History(response)) => Ok(Some(response)),
-        Err(ExtensionError::Call(error)) if error.refusal() == Some(Refusal::NotFound) => Ok(None),
+    let reply = client.requests().call(Extension::History(request), &wait_limit()).await;
+    match reply.map(|reply| Response::decode(&reply.payload)) {
+        Ok(Some(Response::History(response))) => Ok(Some(response)),
+        Err(error) if error.refusal() == Some(Refusal::NotFound) => Ok(None),
         other => bail!("unexpected reply to a history request: {other:?}"),
     }
 }

@@ -7,8 +7,7 @@ use crate::command::{self, SCRIPT_BOUND};
 use crate::programs::Programs;
 use crate::{Cluster, Mount, Scratch, run};
 use anyhow::{Context, Result, ensure};
-use kfs_machine::MACHINE_VERSION;
-use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics};
+use kfs_kafka::{KafkaLog, KafkaSettings, create_topics};
 use proto::log::memory::MemoryLog;
 use proto::log::{Consumer, Log, Start, Topic};
 use rdkafka::ClientConfig;
@@ -78,10 +77,8 @@ impl Team {
         start(&self.cluster.data(), &Arc::new(log))
     }
 
-    /// Waits for today's machine version, then compares every namespace's history with the recorded one.
+    /// Compares every namespace's history with the recorded one.
     pub async fn verify_histories(&self) -> Result<()> {
-        let is_raised = || (self.cluster.status().ok()?["version"] == MACHINE_VERSION).then_some(());
-        run::wait_for("the cluster to raise its version", TIMEOUT, is_raised)?;
         let log = log_of(&self.cluster)?;
         for (namespace, recorded) in &self.histories {
             let found = History::read(log.clone(), namespace).await;

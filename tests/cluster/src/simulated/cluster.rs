@@ -5,6 +5,7 @@ use super::trace::{self, now_ms, sleep_ms};
 use super::users::{self, User};
 use crate::cluster::{connect_admin, login};
 use anyhow::{Result, ensure};
+use kfs_base::mutex::{read_lock, write_lock};
 use kfs_client::{ClientConfig, Secret};
 use kfs_engines::remote::Remote;
 use kfs_machine::limits::{Limits, limits, set_limits};
@@ -14,12 +15,12 @@ use proto::log::memory::MemoryLog;
 use proto::log::{Layout, Log, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{DiskSpace, Quota, UserName};
-use proto::mutex::{read_lock, write_lock};
 use proto::simulation::Simulation;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
-use server::disk::{Databases, Disk};
-use server::{ServerConfig, Tasks, data};
+use server::storage::data;
+use server::storage::disk::{Databases, Disk};
+use server::{ServerConfig, Tasks};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, RwLock};
@@ -192,7 +193,7 @@ impl Databases for AmpleDisk {
     }
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<redb::Database, redb::DatabaseError> {
-        server::disk::Files.open(path, cache_bytes)
+        server::storage::disk::Files.open(path, cache_bytes)
     }
 
     fn room(&self, _: &Path) -> DiskSpace {

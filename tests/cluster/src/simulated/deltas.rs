@@ -80,7 +80,7 @@ impl Site {
 
     pub async fn read(&self, path: &str) -> Result<Vec<u8>> {
         let mut content = Vec::new();
-        transfer::write_content(&self.remote, path.as_ref(), Rate::default(), &mut content).await?;
+        transfer::write_entry(&self.remote.open(path.as_ref()).await?, Rate::default(), &mut content).await?;
         Ok(content)
     }
 
@@ -93,7 +93,7 @@ impl Site {
         for extent in page.extents {
             let sealed = match extent.inline {
                 Some((from, len)) => kfs_client::part(&page.payload, from, len).unwrap(),
-                None => remote.client.download(&extent.chunk, None, &remote.client.patience()).await?,
+                None => remote.client.content().download(&extent.chunk, None, &remote.client.patience()).await?,
             };
             all.extend_from_slice(&remote.client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?);
         }

@@ -70,8 +70,8 @@ pub fn uploader(tree: &Tree) -> Uploader {
 }
 
 pub fn grant_to_bob(state_dir: &Path) -> Grant {
-    let (member, state_dir) = (user_name(User::Bob), state_dir.to_owned());
-    Grant { member, role: Role::Writer, name: None, fingerprint: None, state_dir }
+    let (members, state_dir) = (vec![user_name(User::Bob)], state_dir.to_owned());
+    Grant { members, role: Role::Writer, limit: None, name: None, fingerprint: None, state_dir }
 }
 
 /// A text, followed up to `size` by repetitions of a line: the `kept` one, or one that depends on the text.

@@ -1,10 +1,9 @@
 //! Purges of single paths, and the protection of history.
 
 use super::script;
-use crate::{executable, mounted, mounted_unprotected, shared};
-use harness::broker::Broker;
+use crate::{mounted, mounted_unprotected, shared};
+use harness::Scratch;
 use harness::tree::Random;
-use harness::{Cluster, Scratch};
 
 #[test]
 fn a_purge_removes_every_version_of_one_path_and_nothing_else() {
@@ -81,21 +80,4 @@ fn only_a_snapshot_that_may_hold_expired_versions_needs_consent() {
         fails --yes kfs snapshot delete old; kfs cat --at old work | grep -x 9000
         kfs snapshot delete old --yes"#;
     script(shared(), &mount, body, &[]);
-}
-
-#[test]
-fn on_machine_version_2_a_restore_keeps_its_versions_as_snapshots() {
-    let cluster = Cluster::bare(&executable(), Broker::shared).unwrap();
-    let _server = super::start_held_back(&cluster, "2");
-    cluster.server_command(&["user", "quota", "ann", "--bytes", "1M"]).finish().unwrap();
-    let body = r#"
-        echo draft > film; echo x > gone; id=$(kfs versions film | awk 'END { print $1 }')
-        rm gone; test "$(kfs ls --deleted)" = gone
-        fails 'upgrade all servers' kfs history purge --yes gone
-        head -c 400K /dev/urandom > film
-        undo=$(kfs restore film --at $id | tail -1 | grep -o '@.*')
-        test "$(cat film) $(kfs get --at $undo film - | wc -c) $(kfs snapshot list | wc -l)" = 'draft 409600 2'
-        mkdir -p d/sub; echo a > d/sub/a; echo b > d/b; sync d; rm d/sub/a; echo x > other; rm -r d
-        kfs undelete d; test "$(cat d/sub/a d/b | xargs)" = 'a b'"#;
-    script(&cluster, &cluster.mount("ann").unwrap(), body, &[]);
 }

@@ -2,8 +2,8 @@
 
 use super::{Bus, Event, HeaderSummary, MAX_READER_LAG, PendingAck, Reader, StalledPartitions, State};
 use bytes::Bytes;
+use kfs_base::mutex::lock;
 use proto::log::{Appended, Consumer, Log, LogError, MAX_RECORD_BYTES, Start, Topic};
-use proto::mutex::lock;
 use proto::simulation::Node;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

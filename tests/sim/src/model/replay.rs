@@ -24,8 +24,6 @@ impl Author {
 pub struct Authors {
     /// The author of the request being applied.
     pub now: Author,
-    /// Whether a change from an earlier epoch conflicts with what others did in later ones.
-    pub spans_epochs: bool,
     /// By inode, who changed its content or mode last.
     changed: BTreeMap<u64, Author>,
     /// The author of each directory entry.
@@ -51,7 +49,7 @@ impl Authors {
     }
 
     fn is_after(&self, at: Position, seen: Position) -> bool {
-        if self.now.at.epoch == seen.epoch { at > seen } else { self.spans_epochs && at.epoch > seen.epoch }
+        if self.now.at.epoch == seen.epoch { at > seen } else { at.epoch > seen.epoch }
     }
 
     pub fn name(&mut self, dir: u64, name: &[u8]) {
@@ -91,7 +89,6 @@ impl Model {
         // A write that cannot be replayed blocks the later changes to its file.
         if let Op::Upload(Upload::Write { ino, .. }) = applied.op
             && matches!(applied.result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
-            && self.authors.spans_epochs
         {
             self.authors.taken.insert((client, ino));
         }

@@ -2,9 +2,8 @@
 
 use super::{ACTIVE_SERVER, Fault, FaultKind};
 use crate::rng::Rng;
-use kfs_machine::MACHINE_VERSION;
 use serde::{Deserialize, Serialize};
-use server::replica::ReplicaTiming;
+use server::state::replica::ReplicaTiming;
 
 /// The servers of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +19,6 @@ pub struct Servers {
     pub deregister_ms: u64,
     /// The time limit for every operation, in plans whose only fault is a failover.
     pub pause_ms: Option<u64>,
-    /// The machine version that all servers support at the start.
-    pub supports: u32,
     #[serde(default)]
     pub forwarding: Forwarding,
 }
@@ -58,7 +55,6 @@ impl Servers {
         checkpoint_ms: 5_000,
         deregister_ms: 24 * 3_600_000,
         pause_ms: None,
-        supports: MACHINE_VERSION,
         forwarding: Forwarding::Never,
     };
 

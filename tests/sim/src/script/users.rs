@@ -4,7 +4,6 @@ use super::Script;
 use crate::cluster::{client_clock, client_config};
 use crate::template::{PASSWORD, users_template};
 use kfs_client::{ClientConfig, Secret};
-use kfs_machine::MACHINE_VERSION;
 use proto::simulation::Node;
 use server::admin::Admin;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 impl Script {
     /// [`Script::run`] with three users, who each have the devices `sim` and `spare`.
     pub fn run_with_users<T>(test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        Script::run_on(users_template(1), MACHINE_VERSION, test)
+        Script::run_on(users_template(1), test)
     }
 
     /// The configuration of a user's device, without a journal.

@@ -108,17 +108,18 @@ pub async fn open(home: &Client, share: NamespaceId, journal: Option<JournalConf
 pub async fn write_file(fs: &Fs, name: &str, content: &[u8]) -> Result<(), FsError> {
     let (wait_limit, caller) = (fs.client().patience(), Caller { uid: 1000, gid: 1000, umask: 0 });
     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-    let ino = fs.mknod(caller, ROOT, name.as_bytes(), node, &wait_limit).await?.ino;
-    let handle = fs.open(ino, false, &wait_limit).await?.handle;
-    let written = fs.write(handle, 0, content, &wait_limit).await.and(fs.fsync(handle, &wait_limit).await);
-    fs.release(handle).and(written)
+    let ino = fs.names().mknod(caller, ROOT, name.as_bytes(), node, &wait_limit).await?.ino;
+    let handle = fs.files().open(ino, false, &wait_limit).await?.handle;
+    let written =
+        fs.files().write(handle, 0, content, &wait_limit).await.and(fs.files().fsync(handle, &wait_limit).await);
+    fs.files().release(handle).and(written)
 }
 
 /// Reads up to 1 MiB of a file in the root directory.
 pub async fn read_file(fs: &Fs, name: &str) -> Result<Bytes, FsError> {
     let wait_limit = fs.client().patience();
-    let ino = fs.lookup(ROOT, name.as_bytes(), &wait_limit).await?.ino;
-    let handle = fs.open(ino, false, &wait_limit).await?.handle;
-    let content = fs.read(handle, 0, 1 << 20, &wait_limit).await;
-    fs.release(handle).and(content)
+    let ino = fs.names().lookup(ROOT, name.as_bytes(), &wait_limit).await?.ino;
+    let handle = fs.files().open(ino, false, &wait_limit).await?.handle;
+    let content = fs.files().read(handle, 0, 1 << 20, &wait_limit).await;
+    fs.files().release(handle).and(content)
 }

@@ -3,9 +3,9 @@
 //! A grant counts from the start of its command, and a revocation from the end of its command.
 
 use crate::bus::Bus;
+use kfs_base::mutex::lock;
 use proto::NamespaceId;
 use proto::message::Role;
-use proto::mutex::lock;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -41,10 +41,10 @@ impl Work {
         let reading = async {
             let handle = match early {
                 Some(handle) => handle,
-                None => self.fs.open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await?.handle,
+                None => self.fs.files().open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await?.handle,
             };
             let content = self.read_from(handle, range).await;
-            self.fs.release(handle)?;
+            self.fs.files().release(handle)?;
             content
         };
         let mut is_gone = false;
@@ -65,7 +65,7 @@ impl Work {
         if !self.pace.reads_back || rng.chance(500) {
             return None;
         }
-        let handle = self.fs.open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await.ok()?.handle;
+        let handle = self.fs.files().open(ino, false, &WaitLimit::within(OP_TIMEOUT)).await.ok()?.handle;
         let ms = rng.range(1, 200) as u32;
         tokio::time::sleep(Duration::from_millis(ms.into())).await;
         self.history.exclude_sleep(ms);
@@ -73,7 +73,7 @@ impl Work {
     }
 
     async fn read_from(&self, handle: u64, range: Range) -> Result<Vec<u8>, FsError> {
-        let read = self.fs.read(handle, range.offset.into(), range.len, &WaitLimit::within(OP_TIMEOUT)).await?;
+        let read = self.fs.files().read(handle, range.offset.into(), range.len, &WaitLimit::within(OP_TIMEOUT)).await?;
         Ok(read.to_vec())
     }
 
@@ -94,7 +94,7 @@ impl Work {
             }
             if synced {
                 let begun = self.history.moment();
-                self.fs.fsync(open.handle, &WaitLimit::within(OP_TIMEOUT)).await?;
+                self.fs.files().fsync(open.handle, &WaitLimit::within(OP_TIMEOUT)).await?;
                 let partition = layout().partition_of(self.fs.client().namespace());
                 self.history.synced(self.client, (partition, found.ino), begun, calls);
             }
@@ -135,14 +135,14 @@ impl Work {
         self.add_writer(ino);
         let writing = async {
             let p = &WaitLimit::within(OP_TIMEOUT);
-            let handle = self.fs.open(ino, appends, p).await?.handle;
+            let handle = self.fs.files().open(ino, appends, p).await?.handle;
             let written = async {
                 let is_known = write(Open { ino, handle, appends }).await?;
-                self.fs.flush(handle, p).await?;
+                self.fs.files().flush(handle, p).await?;
                 Ok(is_known)
             };
             let written = written.await;
-            self.fs.release(handle)?;
+            self.fs.files().release(handle)?;
             written
         };
         self.operation(text, writing, |result| match result {
@@ -167,7 +167,11 @@ impl Work {
         let (mut calls, mut written) = (Vec::new(), 0);
         while written < bytes.len() {
             let (begun, offset, rest) = (self.history.moment(), offset + written as u64, &bytes[written..]);
-            let more = match self.kernel.with_inode_lock(open.ino, self.fs.write(open.handle, offset, rest, p)).await {
+            let more = match self
+                .kernel
+                .with_inode_lock(open.ino, self.fs.files().write(open.handle, offset, rest, p))
+                .await
+            {
                 Ok(more) => more as usize,
                 Err(error) if is_out_of_space(&error) => break,
                 Err(error) => return Err(error),
@@ -191,11 +195,11 @@ impl Work {
         let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) else { return };
         let changing = async {
             let p = &WaitLimit::within(OP_TIMEOUT);
-            let opened = self.fs.open(found.ino, false, p).await?;
+            let opened = self.fs.files().open(found.ino, false, p).await?;
             let (offset, len) = (u64::from(range.offset), u64::from(range.len));
-            let call = self.fs.fallocate(opened.handle, offset, len, how, p);
+            let call = self.fs.files().fallocate(opened.handle, offset, len, how, p);
             let changed = self.with_inode_lock(found.ino, call).await;
-            self.fs.release(opened.handle)?;
+            self.fs.files().release(opened.handle)?;
             changed
         };
         let done = |_: &()| match how {
@@ -219,18 +223,18 @@ impl Work {
         }
         let changing = async {
             let p = &WaitLimit::within(OP_TIMEOUT);
-            let source = self.fs.open(from.ino, false, p).await?.handle;
-            let target = self.fs.open(to.ino, false, p).await;
+            let source = self.fs.files().open(from.ino, false, p).await?.handle;
+            let target = self.fs.files().open(to.ino, false, p).await;
             let copied = match &target {
                 Ok(target) => {
                     self.hold(to_offset).await;
                     let (source, target) = ((source, range.offset.into()), (target.handle, to_offset.into()));
-                    self.with_inode_lock(to.ino, self.fs.copy_range(source, target, range.len.into(), p)).await
+                    self.with_inode_lock(to.ino, self.fs.files().copy_range(source, target, range.len.into(), p)).await
                 }
                 Err(error) => Err(error.clone()),
             };
             for handle in [Some(source), target.ok().map(|target| target.handle)].into_iter().flatten() {
-                self.fs.release(handle)?;
+                self.fs.files().release(handle)?;
             }
             copied
         };
@@ -240,12 +244,12 @@ impl Work {
     /// Copies a short range, which the mount reads and writes instead of cloning.
     async fn copy(&self, text: String, (from, range): (u64, Range), (to, to_offset): (u64, u32)) {
         let p = &WaitLimit::within(OP_TIMEOUT);
-        let Ok(source) = self.fs.open(from, false, p).await else { return };
-        let part = async || self.fs.read(source.handle, range.offset.into(), range.len, p).await;
+        let Ok(source) = self.fs.files().open(from, false, p).await else { return };
+        let part = async || self.fs.files().read(source.handle, range.offset.into(), range.len, p).await;
         let copy = async |target: Open| {
             let before = part().await?;
             let (begun, target) = (self.history.moment(), (target.handle, u64::from(to_offset)));
-            let copying = self.fs.copy_range((source.handle, range.offset.into()), target, range.len.into(), p);
+            let copying = self.fs.files().copy_range((source.handle, range.offset.into()), target, range.len.into(), p);
             match self.kernel.with_inode_lock(to, copying).await {
                 Ok(len) => {
                     let (returned, offset) = (self.history.moment(), Some(target.1));
@@ -266,7 +270,7 @@ impl Work {
         })
         .await;
         // The source was only read, so a failed release loses nothing.
-        let _ = self.fs.release(source.handle);
+        let _ = self.fs.files().release(source.handle);
     }
 
     /// Writes and reads a temporary file that is unlinked while open.
@@ -277,13 +281,14 @@ impl Work {
         let private = format!("t{}-{}", self.client, content.fill).into_bytes();
         let begun = Instant::now();
         let operation = self.history.invoked(self.client, format!("{text}: create"));
-        let creating = self.kernel.changing(self.fs.create(CALLER, self.dir(at), &private, 0o600, how, p));
+        let creating = self.kernel.changing(self.fs.files().create(CALLER, self.dir(at), &private, 0o600, how, p));
         let created = as_operation(operation, creating).await;
         self.history.returned(operation, created.as_ref().map_or_else(not_changed, |_| Found::Changed(Ok(()))));
         let Ok((stat, opened)) = created else { return };
         self.add_writer(stat.ino);
         self.kernel.refer_to(stat.ino);
-        self.change_names(format!("{text}: unlink"), Vec::new(), self.fs.unlink(self.dir(at), &private, p)).await;
+        self.change_names(format!("{text}: unlink"), Vec::new(), self.fs.names().unlink(self.dir(at), &private, p))
+            .await;
         self.stat(stat.ino).await;
         let expected = {
             let mut expected = vec![0; content.offset as usize];
@@ -304,7 +309,7 @@ impl Work {
                 }
             }
             let before = self.read_from(opened.handle, WHOLE).await?;
-            self.fs.flush(opened.handle, p).await?;
+            self.fs.files().flush(opened.handle, p).await?;
             Ok::<_, FsError>((before, self.read_from(opened.handle, WHOLE).await?))
         };
         let operation = self.history.invoked(self.client, format!("{text}: use"));
@@ -327,7 +332,7 @@ impl Work {
             _ => {}
         }
         // Release fails only for a handle that is not open.
-        let _ = self.fs.release(opened.handle);
+        let _ = self.fs.files().release(opened.handle);
     }
 }
 

@@ -3,7 +3,7 @@
 mod transfer;
 
 use crate::side_by_side;
-use kfs_client::{AccountError, CallError, Client, ClientConfig, ConnectError, ExtensionError, Secret};
+use kfs_client::{AccountError, CallError, Client, ClientConfig, ConnectError, Secret};
 use kfs_sim::{FaultKind, Lost, Script, open_share, read_file, run_sharing, write_file};
 use proto::frame::Frame;
 use proto::log::{Appended, Consumer, Log, LogError, Start, Topic};
@@ -25,10 +25,11 @@ async fn users(script: &Script) -> [Client; 3] {
 }
 
 async fn share(owner: &Client, name: &str, members: &[(&Client, Role)]) -> NamespaceId {
-    let share = owner.create_share(&Name::new(name.as_bytes()).unwrap(), owner.root()).await.unwrap().namespace;
+    let share =
+        owner.account().create_share(&Name::new(name.as_bytes()).unwrap(), owner.root()).await.unwrap().namespace;
     for (member, role) in members {
-        let key = owner.user_key(&member.own_key().name).await.unwrap();
-        owner.grant_share(share, &key, *role).await.unwrap();
+        let key = owner.account().user_key(&member.account().own_key().name).await.unwrap();
+        owner.account().grant_share(share, &key, *role).await.unwrap();
     }
     share
 }
@@ -38,7 +39,7 @@ fn refusal<T>(result: Result<T, AccountError>) -> Option<AccountRefusal> {
 }
 
 async fn is_shut_out(client: &Client) -> bool {
-    matches!(client.devices().await, Err(AccountError::Request(ExtensionError::Call(CallError::ShutOut))))
+    matches!(client.account().devices().await, Err(AccountError::Request(CallError::ShutOut)))
 }
 
 #[test]
@@ -62,7 +63,7 @@ fn only_members_list_open_and_download_a_share() {
         let (other, number) = (share(owner, "other", &[]).await, share(owner, "a", &[(member, Role::Reader)]).await);
         let upload = async |client: Client| {
             let content = client.keys().seal_content(b"secret").unwrap();
-            let chunk = client.upload_chunk(&content, &client.patience()).await.unwrap();
+            let chunk = client.content().upload_chunk(&content, &client.patience()).await.unwrap();
             client.close().await;
             chunk
         };
@@ -72,27 +73,33 @@ fn only_members_list_open_and_download_a_share() {
         let other = &owner.open_share(other, None).await.unwrap();
         for (client, allowed) in [(reader, Some(shared)), (owner, Some(private)), (other, None), (member, None)] {
             for chunk in [shared, private] {
-                let result = client.download(&chunk, Some(0), &client.patience()).await;
+                let result = client.content().download(&chunk, Some(0), &client.patience()).await;
                 assert_eq!(result.is_ok(), allowed == Some(chunk), "{:?}: {result:?}", client.namespace());
             }
         }
-        assert!(stranger.download(&shared, Some(0), &stranger.patience()).await.is_err());
-        assert_eq!(stranger.shares().await.unwrap(), []);
+        assert!(stranger.content().download(&shared, Some(0), &stranger.patience()).await.is_err());
+        assert_eq!(stranger.account().shares().await.unwrap(), []);
         for (client, expected) in [(member, AccountRefusal::NotOwner), (stranger, AccountRefusal::NoSuchShare)] {
-            assert_eq!(refusal(client.grant_share(number, &stranger.own_key(), Role::Writer).await), Some(expected));
+            assert_eq!(
+                refusal(client.account().grant_share(number, &stranger.account().own_key(), Role::Writer).await),
+                Some(expected)
+            );
         }
-        assert_eq!(refusal(owner.user_key(&UserName::new("nobody").unwrap()).await), Some(AccountRefusal::NoSuchUser));
+        assert_eq!(
+            refusal(owner.account().user_key(&UserName::new("nobody").unwrap()).await),
+            Some(AccountRefusal::NoSuchUser)
+        );
 
         let old = reader.keys().seal_content(b"unsent").unwrap();
-        let info = owner.revoke_share(number, &member.own_key().name).await.unwrap();
-        let new = owner.share_keys(&info).unwrap().seal_content(b"new").unwrap();
-        assert!(reader.download(&shared, Some(0), &reader.patience()).await.is_err());
+        let info = owner.account().revoke_share(number, &member.account().own_key().name).await.unwrap();
+        let new = owner.account().share_keys(&info).unwrap().seal_content(b"new").unwrap();
+        assert!(reader.content().download(&shared, Some(0), &reader.patience()).await.is_err());
         for client in [member, stranger] {
             assert_eq!(refusal(client.open_share(number, None).await), Some(AccountRefusal::NoSuchShare));
         }
-        owner.delete_share(number).await.unwrap();
+        owner.account().delete_share(number).await.unwrap();
         assert_eq!(refusal(owner.open_share(number, None).await), Some(AccountRefusal::NoSuchShare));
-        let keys = member.share_keys(&member.shares().await.unwrap()[0]).unwrap();
+        let keys = member.account().share_keys(&member.account().shares().await.unwrap()[0]).unwrap();
         assert!(keys.unwrap(&old.hash, &old.key).is_ok() && keys.unwrap(&new.hash, &new.key).is_err());
     });
 }
@@ -102,24 +109,29 @@ fn a_member_leaves_and_a_rekey_reaches_only_those_who_stay() {
     Script::run_with_users(async |script| {
         let [owner, leaver, stayer] = &users(script).await;
         let number = share(owner, "a", &[(leaver, Role::Writer), (stayer, Role::Reader)]).await;
-        assert_eq!(refusal(owner.leave_share(number).await), Some(AccountRefusal::Invalid));
+        assert_eq!(refusal(owner.account().leave_share(number).await), Some(AccountRefusal::Invalid));
         let other = share(owner, "other", &[]).await;
-        assert_eq!(refusal(leaver.leave_share(other).await), Some(AccountRefusal::NoSuchShare));
+        assert_eq!(refusal(leaver.account().leave_share(other).await), Some(AccountRefusal::NoSuchShare));
         for _repeated in 0..2 {
-            leaver.leave_share(number).await.unwrap();
+            leaver.account().leave_share(number).await.unwrap();
         }
         assert_eq!(refusal(leaver.open_share(number, None).await), Some(AccountRefusal::NoSuchShare));
 
         // As written after two rotations that a server restore has undone.
-        let mut undone = owner.rekey_share(number, 1).await.unwrap();
+        let mut undone = owner.account().rekey_share(number, 1).await.unwrap();
         undone.key_epoch = 3;
-        let content = owner.share_keys(&undone).unwrap().seal_content(b"newer").unwrap();
+        let content = owner.account().share_keys(&undone).unwrap().seal_content(b"newer").unwrap();
         let read = async |client: &Client| {
-            client.share_keys(&client.shares().await.unwrap()[0]).unwrap().unwrap(&content.hash, &content.key).map(drop)
+            client
+                .account()
+                .share_keys(&client.account().shares().await.unwrap()[0])
+                .unwrap()
+                .unwrap(&content.hash, &content.key)
+                .map(drop)
         };
         assert!(read(stayer).await.unwrap_err().to_string().contains("kfs rekey FOLDER --epoch 3"));
-        assert_eq!(refusal(stayer.rekey_share(number, 3).await), Some(AccountRefusal::NotOwner));
-        owner.rekey_share(number, 3).await.unwrap();
+        assert_eq!(refusal(stayer.account().rekey_share(number, 3).await), Some(AccountRefusal::NotOwner));
+        owner.account().rekey_share(number, 3).await.unwrap();
         assert!(read(stayer).await.is_ok() && read(leaver).await.is_err());
     });
 }
@@ -166,22 +178,22 @@ fn a_member_follows_new_shares_and_keys_without_a_new_consumer_or_session() {
         let [owner, _, leaving] = &users(script).await;
         let log = Arc::new(Consumers { log: script.device(1, 0).log, count: 0.into(), drops: Arc::default() });
         let member = &connect(ClientConfig { log: log.clone(), ..script.device(1, 0) }).await;
-        let (mut changes, consumers) = (member.share_changes(), log.count.load(Ordering::Relaxed));
+        let (mut changes, consumers) = (member.account().share_changes(), log.count.load(Ordering::Relaxed));
         let number = share(owner, "a", &[(member, Role::Reader), (leaving, Role::Writer)]).await;
         timeout(Duration::from_secs(2), changes.changed()).await.expect("announced").unwrap();
         let fs = open_share(member, number, None).await.unwrap();
-        let session = fs.client().session();
+        let session = fs.client().requests().session();
 
         log.drops.store(true, Ordering::Relaxed);
-        assert_eq!(owner.revoke_share(number, &leaving.own_key().name).await.unwrap().key_epoch, 2);
+        assert_eq!(owner.account().revoke_share(number, &leaving.account().own_key().name).await.unwrap().key_epoch, 2);
         write_file(&open_share(owner, number, None).await.unwrap(), "new", &[7; 100_000]).await.unwrap();
         assert_eq!(read_file(&fs, "new").await.unwrap(), vec![7; 100_000]);
-        assert_eq!(fs.client().session(), session);
+        assert_eq!(fs.client().requests().session(), session);
         log.drops.store(false, Ordering::Relaxed);
 
-        owner.revoke_share(number, &member.own_key().name).await.unwrap();
+        owner.account().revoke_share(number, &member.account().own_key().name).await.unwrap();
         assert!(is_shut_out(fs.client()).await);
-        owner.grant_share(number, &member.own_key(), Role::Writer).await.unwrap();
+        owner.account().grant_share(number, &member.account().own_key(), Role::Writer).await.unwrap();
         sleep(Duration::from_secs(2)).await;
         write_file(&fs, "again", b"x").await.unwrap();
         assert_eq!(log.count.load(Ordering::Relaxed), consumers);
@@ -194,7 +206,7 @@ fn long_share_lists_arrive_whole() {
         let owner = connect(script.device(0, 0)).await;
         let create = |(number, owner): (u32, Client)| async move { share(&owner, &number.to_string(), &[]).await };
         (0..600).zip(std::iter::repeat(owner.clone())).map(create).collect::<JoinSet<_>>().join_all().await;
-        assert_eq!(owner.shares().await.unwrap().len(), 600);
+        assert_eq!(owner.account().shares().await.unwrap().len(), 600);
     });
 }
 
@@ -205,8 +217,8 @@ fn shares_and_revocations_survive_a_new_epoch() {
         let number = share(owner, "a", &[(member, Role::Writer), (former, Role::Reader)]).await;
         let fs = open_share(member, number, None).await.unwrap();
         write_file(&fs, "before", b"kept").await.unwrap();
-        owner.revoke_share(number, &former.own_key().name).await.unwrap();
-        member.revoke_device("spare").await.unwrap();
+        owner.account().revoke_share(number, &former.account().own_key().name).await.unwrap();
+        member.account().revoke_device("spare").await.unwrap();
         script.fault(&FaultKind::ServerCrash { for_ms: 0 });
         script.lose(Lost::All);
         script.recover().await;
@@ -224,10 +236,10 @@ fn removing_a_user_ends_the_users_memberships_and_keeps_the_shares() {
         let [removed, other, _] = &users(script).await;
         let owned = other.open_share(share(removed, "a", &[(other, Role::Writer)]).await, None).await.unwrap();
         let joined = removed.open_share(share(other, "b", &[(removed, Role::Writer)]).await, None).await.unwrap();
-        script.admin().await.user_remove(&removed.own_key().name).await.unwrap();
+        script.admin().await.user_remove(&removed.account().own_key().name).await.unwrap();
         sleep(Duration::from_secs(1)).await;
         assert!(!is_shut_out(&owned).await && is_shut_out(&joined).await);
-        let mut shares = other.shares().await.unwrap();
+        let mut shares = other.account().shares().await.unwrap();
         shares.sort_by_key(|share| share.role);
         assert_eq!(
             (shares[0].role, shares[1].role, shares[1].members.len()),
@@ -246,14 +258,19 @@ fn a_device_needs_the_password_and_can_reuse_a_revoked_name() {
             secret: DeviceSecret::random(),
             brokers: None,
         };
-        assert_eq!(refusal(old.add_device(&new).await), Some(AccountRefusal::PasswordRequired));
-        assert_eq!(refusal(old.change_password("stolen").await), Some(AccountRefusal::PasswordRequired));
-        assert_eq!(refusal(admin.add_device(&new).await), Some(AccountRefusal::NameTaken));
-        admin.revoke_device("spare").await.unwrap();
-        admin.add_device(&new).await.unwrap();
+        assert_eq!(refusal(old.account().add_device(&new).await), Some(AccountRefusal::PasswordRequired));
+        assert_eq!(refusal(old.account().change_password("stolen").await), Some(AccountRefusal::PasswordRequired));
+        assert_eq!(refusal(admin.account().add_device(&new).await), Some(AccountRefusal::NameTaken));
+        admin.account().revoke_device("spare").await.unwrap();
+        admin.account().add_device(&new).await.unwrap();
         let new = connect(ClientConfig { secret: Secret::Device(new), ..script.device(0, 1) }).await;
         assert!(
-            new.devices().await.unwrap().iter().any(|device| device.name == "spare" && device.last_login.is_some())
+            new.account()
+                .devices()
+                .await
+                .unwrap()
+                .iter()
+                .any(|device| device.name == "spare" && device.last_login.is_some())
         );
         assert!(is_shut_out(&old).await);
     });
@@ -264,20 +281,11 @@ fn one_of_two_concurrent_password_changes_wins_and_devices_continue() {
     Script::run_with_users(async |script| {
         let (a, b) = (connect(script.password(0, None)).await, connect(script.password(0, None)).await);
         let device = connect(script.device(0, 0)).await;
-        let session = device.session();
-        let (a, b) = tokio::join!(a.change_password("a"), b.change_password("b"));
+        let session = device.requests().session();
+        let (a, b) = tokio::join!(a.account().change_password("a"), b.account().change_password("b"));
         assert_ne!(a.is_ok(), b.is_ok(), "{a:?} {b:?}");
         connect(script.password(0, Some(if a.is_ok() { "a" } else { "b" }))).await;
-        device.devices().await.unwrap();
-        assert_eq!(device.session(), session);
-    });
-}
-
-#[test]
-fn a_version_1_cluster_has_no_shares_and_asks_for_an_upgrade() {
-    Script::run(1, async |script| {
-        let client = connect(script.device(0, 0)).await;
-        assert_eq!(client.shares().await.unwrap(), []);
-        assert!(matches!(client.devices().await, Err(AccountError::Request(ExtensionError::Unsupported))));
+        device.account().devices().await.unwrap();
+        assert_eq!(device.requests().session(), session);
     });
 }

@@ -1,9 +1,7 @@
 //! Small files that share records, across a server crash and a lost log.
 
-use bytes::Bytes;
-use kfs_client::{Client, WaitLimit};
+use kfs_client::{Client, LossMark, LostChanges, Request, WaitLimit};
 use kfs_fs::ROOT;
-use kfs_machine::MACHINE_VERSION;
 use kfs_sim::{FaultKind, Lost, Script};
 use kfs_support::random::Random;
 use proto::message::{Extension, FileKind, InitialContent, NewInode, Op, Outcome, Owner, Upload, View};
@@ -29,20 +27,24 @@ async fn create(client: Client, number: u64) -> Ino {
     let (op, plain) = (Op::Upload(Upload::Create { dir: client.root(), name, new }), content(number));
     let encrypted = client.keys().seal_content(&plain).expect("encrypts");
     let modifier = Extension::Content(Box::new(InitialContent::new(plain.len() as u32, Some(encrypted.key), None)));
-    let reply = client.call_batched(op, Some(modifier), encrypted.sealed, &wait_limit()).await.expect("creates");
+    let reply = client
+        .requests()
+        .call_batched(Request::new(op).with_modifier(modifier).with_payload(encrypted.sealed), &wait_limit())
+        .await
+        .expect("creates");
     let Outcome::Entry(attr) = &reply.outcome else { panic!("{reply:?}") };
     attr.ino
 }
 
 async fn read(client: Client, ino: Ino) {
     let view = Op::View(View::Extents { ino, from: 0, limit: 1 });
-    client.call_batched(view, None, Bytes::new(), &wait_limit()).await.expect("the file has kept its inode number");
+    client.requests().call_batched(view, &wait_limit()).await.expect("the file has kept its inode number");
 }
 
 #[test]
 fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
     for loses_log in [false, true] {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let writer = script.mount(0, |config| config.journal = None).await;
             // The new mount's request for inode numbers must not count.
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -62,9 +64,9 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
             JoinSet::from_iter(inos.into_iter().map(|ino| read(fs.client().clone(), ino))).join_all().await;
             assert_eq!(script.end() - before, 1);
             for number in 0..FILES {
-                let file = fs.lookup(ROOT, number.to_string().as_bytes(), &wait_limit()).await.expect("exists");
-                let handle = fs.open(file.ino, false, &wait_limit()).await.expect("opens").handle;
-                assert_eq!(fs.read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads"), content(number));
+                let file = fs.names().lookup(ROOT, number.to_string().as_bytes(), &wait_limit()).await.expect("exists");
+                let handle = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens").handle;
+                assert_eq!(fs.files().read(handle, 0, 1 << 20, &wait_limit()).await.expect("reads"), content(number));
             }
         });
     }
@@ -72,7 +74,7 @@ fn a_batch_takes_one_record_and_survives_a_crash_with_or_without_the_log() {
 
 #[test]
 fn a_replay_that_finds_its_name_taken_is_counted_as_lost() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let first = script.mount(0, |config| config.journal = None).await;
         create(first.fs.client().clone(), 1).await;
         first.disconnect(Duration::from_secs(90));
@@ -82,7 +84,7 @@ fn a_replay_that_finds_its_name_taken_is_counted_as_lost() {
         let second = script.mount(1, |config| config.journal = None).await;
         let ino = create(second.fs.client().clone(), 1).await;
         tokio::time::sleep(Duration::from_secs(180)).await;
-        assert_eq!(first.fs.client().lost_changes(), 1);
+        assert_eq!(first.fs.client().durability().check(LossMark::LOGIN), Err(LostChanges { count: 1 }));
         read(second.fs.client().clone(), ino).await;
     });
 }

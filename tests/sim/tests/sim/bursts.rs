@@ -29,12 +29,15 @@ fn wait_limit() -> WaitLimit {
 }
 
 /// Two mounts and a directory. Only the first announces bursts, so the second is like a released one.
-fn with_mounts(version: u32, test: impl AsyncFnOnce(&Mount, &Mount, u64)) {
-    Script::run(version, async |script| {
-        let first = script.mount_at(0, ROUND_TRIP, |_| ()).await;
-        let second = script.mount_at(1, ROUND_TRIP, |_| ()).await;
-        first.fs.enable_bursts();
-        let dir = first.fs.mkdir(USER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("creates").ino;
+fn with_mounts(test: impl AsyncFnOnce(&Mount, &Mount, u64)) {
+    with_bursts(false, test);
+}
+
+fn with_bursts(second_announces: bool, test: impl AsyncFnOnce(&Mount, &Mount, u64)) {
+    Script::run(async |script| {
+        let first = script.mount_with(0, ROUND_TRIP, |_| (), |config| config.bursts = true).await;
+        let second = script.mount_with(1, ROUND_TRIP, |_| (), |config| config.bursts = second_announces).await;
+        let dir = first.fs.names().mkdir(USER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("creates").ino;
         test(&first, &second, dir).await;
     });
 }
@@ -44,13 +47,14 @@ async fn fill(fs: &Fs, dir: u64, prefix: &str, files: u64, closed: &Cell<u64>) -
     let (before, start) = (fs.client().status().counters, Instant::now());
     for number in 0..files {
         let (name, p) = (format!("{prefix}{number}").into_bytes(), &wait_limit());
-        fs.getattr(dir, p).await.expect("exists");
-        assert!(fs.lookup(dir, &name, p).await.expect_err("is new").is(Refusal::NotFound));
-        let handle = fs.create(USER, dir, &name, 0o644, CreateHow::default(), p).await.expect("creates").1.handle;
-        fs.write(handle, 0, b"data", p).await.expect("writes");
+        fs.attributes().getattr(dir, p).await.expect("exists");
+        assert!(fs.names().lookup(dir, &name, p).await.expect_err("is new").is(Refusal::NotFound));
+        let handle =
+            fs.files().create(USER, dir, &name, 0o644, CreateHow::default(), p).await.expect("creates").1.handle;
+        fs.files().write(handle, 0, b"data", p).await.expect("writes");
         sleep(WORK).await;
-        fs.flush(handle, p).await.expect("closes");
-        fs.release(handle).expect("closes");
+        fs.files().flush(handle, p).await.expect("closes");
+        fs.files().release(handle).expect("closes");
         closed.set(closed.get() + 1);
     }
     let after = fs.client().status().counters;
@@ -66,14 +70,14 @@ async fn fill(fs: &Fs, dir: u64, prefix: &str, files: u64, closed: &Cell<u64>) -
 
 /// Counts the files that have their content.
 async fn count_complete(fs: &Fs, dir: u64) -> u64 {
-    let (handle, mut offset, mut count) = (fs.opendir(dir), 0, 0);
+    let (handle, mut offset, mut count) = (fs.directories().opendir(dir), 0, 0);
     loop {
-        let entries = fs.readdir(handle, offset, true, &wait_limit()).await.expect("lists");
+        let entries = fs.directories().readdir(handle, offset, true, &wait_limit()).await.expect("lists");
         let Some(last) = entries.last() else { break };
         offset = last.offset;
         count += entries.iter().filter(|entry| entry.stat.as_ref().is_some_and(|stat| stat.size == 4)).count() as u64;
     }
-    fs.releasedir(handle).expect("closes");
+    fs.directories().releasedir(handle).expect("closes");
     count
 }
 
@@ -92,7 +96,7 @@ async fn watch(fs: &Fs, dir: u64, files: u64, must_see: &Cell<u64>) {
 
 #[test]
 fn a_listed_writer_waits_only_for_its_first_files() {
-    with_mounts(3, async |writer, reader, dir| {
+    with_mounts(async |writer, reader, dir| {
         // The reader has the lease first.
         assert_eq!(count_complete(&reader.fs, dir).await, 0);
         let closed = &Cell::new(0);
@@ -109,8 +113,8 @@ fn a_listed_writer_waits_only_for_its_first_files() {
 
 #[test]
 fn a_feed_reader_costs_the_writer_nothing() {
-    with_mounts(3, async |writer, reader, dir| {
-        reader.fs.client().skip_recalls();
+    with_mounts(async |writer, reader, dir| {
+        reader.fs.client().requests().skip_recalls();
         let (closed, none) = (&Cell::new(0), &Cell::new(0));
         let (cost, ()) = tokio::join!(fill(&writer.fs, dir, "a", FILES, closed), watch(&reader.fs, dir, FILES, none));
         assert!(cost.notifications == 0 && cost.waits <= 2 && cost.records <= FILES / 10, "{cost:?}");
@@ -119,21 +123,23 @@ fn a_feed_reader_costs_the_writer_nothing() {
 
 #[test]
 fn a_feed_reader_sees_unsent_changes_only_when_it_catches_up() {
-    with_mounts(3, async |writer, reader, dir| {
-        reader.fs.client().skip_recalls();
+    with_mounts(async |writer, reader, dir| {
+        reader.fs.client().requests().skip_recalls();
         fill(&writer.fs, dir, "a", 20, &Cell::new(0)).await;
         writer.disconnect(Duration::from_millis(500));
         assert_eq!(fill(&writer.fs, dir, "b", 1, &Cell::new(0)).await.waits, 0);
-        assert!(reader.fs.lookup(dir, b"b0", &wait_limit()).await.expect_err("is unsent").is(Refusal::NotFound));
+        assert!(
+            reader.fs.names().lookup(dir, b"b0", &wait_limit()).await.expect_err("is unsent").is(Refusal::NotFound)
+        );
         let lookup = View::Lookup { dir: Ino(dir), name: Name::new(b"b0").expect("is valid") };
-        let found = reader.fs.client().catch_up(lookup).await.expect("replies");
+        let found = reader.fs.client().requests().catch_up(lookup).await.expect("replies");
         assert!(matches!(&found, Some(Outcome::Entry(attr)) if attr.size == 4), "{found:?}");
     });
 }
 
 #[test]
 fn a_few_lookups_take_two_round_trips_each_and_do_not_stop_the_writer() {
-    with_mounts(3, async |writer, reader, dir| {
+    with_mounts(async |writer, reader, dir| {
         let closed = &Cell::new(0);
         fill(&writer.fs, dir, "first", 20, &Cell::new(0)).await;
         let stat_newest = async {
@@ -141,7 +147,10 @@ fn a_few_lookups_take_two_round_trips_each_and_do_not_stop_the_writer() {
             let start = Instant::now();
             for _ in 0..10 {
                 let name = format!("a{}", closed.get() - 1);
-                assert_eq!(reader.fs.lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is closed").size, 4);
+                assert_eq!(
+                    reader.fs.names().lookup(dir, name.as_bytes(), &wait_limit()).await.expect("is closed").size,
+                    4
+                );
             }
             start.elapsed().div_duration_f64(ROUND_TRIP) / 10.0
         };
@@ -152,14 +161,18 @@ fn a_few_lookups_take_two_round_trips_each_and_do_not_stop_the_writer() {
 
 #[test]
 fn a_reader_of_many_entries_gets_a_leased_turn() {
-    with_mounts(3, async |writer, reader, dir| {
-        reader.fs.enable_bursts();
+    with_bursts(true, async |writer, reader, dir| {
         let closed = &Cell::new(0);
         fill(&writer.fs, dir, "first", 300, &Cell::new(0)).await;
         let stat_all = async {
             let before = reader.fs.client().status().counters.waits;
             for number in 0..300 {
-                reader.fs.lookup(dir, format!("first{number}").as_bytes(), &wait_limit()).await.expect("exists");
+                reader
+                    .fs
+                    .names()
+                    .lookup(dir, format!("first{number}").as_bytes(), &wait_limit())
+                    .await
+                    .expect("exists");
             }
             (reader.fs.client().status().counters.waits - before, closed.get())
         };
@@ -171,8 +184,7 @@ fn a_reader_of_many_entries_gets_a_leased_turn() {
 
 #[test]
 fn two_writers_take_turns_at_under_half_a_round_trip_per_file() {
-    with_mounts(3, async |first, second, dir| {
-        second.fs.enable_bursts();
+    with_bursts(true, async |first, second, dir| {
         let closed = &Cell::new(0);
         let (a, b) = tokio::join!(fill(&first.fs, dir, "a", FILES, closed), fill(&second.fs, dir, "b", FILES, closed));
         for cost in [a, b] {
@@ -184,21 +196,11 @@ fn two_writers_take_turns_at_under_half_a_round_trip_per_file() {
 
 #[test]
 fn a_released_writer_waits_for_no_time_slice() {
-    with_mounts(3, async |new, released, dir| {
+    with_mounts(async |new, released, dir| {
         let closed = &Cell::new(0);
         let (_, cost) = tokio::join!(fill(&new.fs, dir, "a", FILES, closed), fill(&released.fs, dir, "b", 50, closed));
         assert!(cost.round_trips <= 7 * 50, "{cost:?}");
         assert_eq!(count_complete(&released.fs, dir).await, FILES + 50);
-    });
-}
-
-#[test]
-fn machine_version_2_recalls_instead() {
-    with_mounts(2, async |writer, reader, dir| {
-        reader.fs.client().skip_recalls();
-        let closed = &Cell::new(0);
-        let (cost, ()) = tokio::join!(fill(&writer.fs, dir, "a", 40, closed), watch(&reader.fs, dir, 40, closed));
-        assert!(cost.notifications > 0, "{cost:?}");
     });
 }
 

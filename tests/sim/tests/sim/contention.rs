@@ -2,7 +2,6 @@
 
 use kfs_client::WaitLimit;
 use kfs_fs::{Caller, CreateHow, ROOT};
-use kfs_machine::MACHINE_VERSION;
 use kfs_sim::Script;
 use proto::message::{Extension, HistoryRequest};
 use std::time::Duration;
@@ -29,13 +28,13 @@ fn a_read_beside_a_writer_needs_no_history_at_any_distance() {
 
 #[test]
 fn lookups_in_a_changing_directory_prefetch_ever_less() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let (reader, writer) = (script.mount_at(0, DISTANCE, |_| ()).await, script.mount(1, |_| ()).await);
         let (p, lookups) = (&WaitLimit::for_ever(), 200);
         let before = reader.fs.client().status().counters.requests;
         for name in (0..lookups).map(|number: u64| number.to_string()) {
-            writer.fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates");
-            reader.fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists");
+            writer.fs.names().mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates");
+            reader.fs.names().lookup(ROOT, name.as_bytes(), p).await.expect("exists");
             sleep(Duration::from_millis(400)).await;
         }
         let listings = reader.fs.client().status().counters.requests - before - lookups;
@@ -46,22 +45,23 @@ fn lookups_in_a_changing_directory_prefetch_ever_less() {
 /// Returns the number of requests for one read. Each round of the writer adds `growth` extents.
 fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u64 {
     const LAST: u64 = 600 * 1024;
-    Script::run_with(kfs_sim::Setup::Bare, MACHINE_VERSION, async |script| {
+    Script::run_with(kfs_sim::Setup::Bare, async |script| {
         let (reader, writer) = (script.mount_at(0, distance, |_| ()).await, script.mount(1, |_| ()).await);
         let (reader, writer, p) = (&reader.fs, &writer.fs, &WaitLimit::for_ever());
         if !has_history {
             let none = Extension::History(HistoryRequest::SetRetention { retention_ms: 0 });
-            writer.client().request(none, p).await.expect("sets the retention");
+            writer.client().requests().call(none, p).await.expect("sets the retention");
         }
-        let (file, output) = writer.create(USER, ROOT, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
+        let (file, output) =
+            writer.files().create(USER, ROOT, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
         let write = async |offset, value: u64| {
-            writer.write(output.handle, offset, &value.to_le_bytes(), p).await.expect("writes");
+            writer.files().write(output.handle, offset, &value.to_le_bytes(), p).await.expect("writes");
         };
         for offset in (0..=LAST).step_by(1024) {
             write(offset, 0).await;
         }
-        writer.fsync(output.handle, p).await.expect("syncs");
-        let input = reader.open(file.ino, false, p).await.expect("opens").handle;
+        writer.files().fsync(output.handle, p).await.expect("syncs");
+        let input = reader.files().open(file.ino, false, p).await.expect("opens").handle;
         let writing = async {
             let mut gaps = (1..LAST / 16).map(|number| 16 * number);
             for counter in 1..1000 {
@@ -71,14 +71,14 @@ fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u
                 }
                 write(LAST, counter).await;
                 // Sends the writes without waiting for the reader to confirm the invalidation.
-                let _ = writer.flush(output.handle, &WaitLimit::within(Duration::from_millis(1))).await;
+                let _ = writer.files().flush(output.handle, &WaitLimit::within(Duration::from_millis(1))).await;
                 sleep((distance / 2).min(Duration::from_millis(100))).await;
             }
         };
         let before = reader.client().status().counters.requests;
         let data = tokio::select! {
             () = writing => panic!("the read has starved"),
-            data = reader.read(input, 0, LAST as u32 + 8, p) => data.expect("reads"),
+            data = reader.files().read(input, 0, LAST as u32 + 8, p) => data.expect("reads"),
         };
         let [first, last] =
             [data.first_chunk(), data.last_chunk()].map(|end| u64::from_le_bytes(*end.expect("has data")));

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use kfs_client::{CallError, Client};
-use kfs_machine::MACHINE_VERSION;
 use kfs_sim::{FaultKind, Forwarding, Script, StalledPartitions};
 use kfs_support::random::Random;
 use proto::Name;
@@ -60,7 +59,7 @@ impl Links {
     }
 }
 
-fn run<T>(servers: u8, version: u32, forwarding: Forwarding, test: impl AsyncFnOnce(&mut Script, &Links) -> T) -> T {
+fn run<T>(servers: u8, forwarding: Forwarding, test: impl AsyncFnOnce(&mut Script, &Links) -> T) -> T {
     let links = Links::default();
     let shared = links.clone();
     let connect =
@@ -70,7 +69,7 @@ fn run<T>(servers: u8, version: u32, forwarding: Forwarding, test: impl AsyncFnO
                 links.append(server, log.clone(), topic, partition, value)
             }))
         };
-    Script::run_with_servers(servers, version, forwarding, connect, async |script| test(script, &links).await)
+    Script::run_with_servers(servers, forwarding, connect, async |script| test(script, &links).await)
 }
 
 /// Of two servers, the standby has the partition of user 0.
@@ -83,7 +82,7 @@ async fn connect(script: &Script, user: usize, device: usize) -> Client {
 async fn upload(client: &Client, count: usize, bytes: usize) -> Vec<ChunkName> {
     let (content, mut names) = (client.keys().seal_content(&Random::new(1).bytes(bytes)).unwrap(), Vec::new());
     for _ in 0..count {
-        names.push(client.upload_chunk(&content, &client.patience()).await.unwrap());
+        names.push(client.content().upload_chunk(&content, &client.patience()).await.unwrap());
     }
     sleep(SECOND / 10).await;
     names
@@ -91,8 +90,8 @@ async fn upload(client: &Client, count: usize, bytes: usize) -> Vec<ChunkName> {
 
 async fn download(client: &Client, names: &[ChunkName]) -> Result<Duration, CallError> {
     let started = Instant::now();
-    for download in client.download_all(names, Some(0)) {
-        client.downloaded(download, &client.patience()).await?;
+    for download in client.content().download_all(names, Some(0)) {
+        client.content().downloaded(download, &client.patience()).await?;
     }
     Ok(started.elapsed())
 }
@@ -109,7 +108,7 @@ async fn sender(client: &Client, chunk: &[ChunkName], links: &Links) -> usize {
 fn each_server_adds_bandwidth() {
     const CHUNKS: usize = 24;
     let seconds = |servers: u8, users: usize| {
-        run(servers, MACHINE_VERSION, Forwarding::WhenBusy, async |script, links| {
+        run(servers, Forwarding::WhenBusy, async |script, links| {
             let (mut readers, mut tasks) = (Vec::new(), JoinSet::new());
             for user in 0..users {
                 let names = upload(&connect(script, user, 0).await, CHUNKS, CHUNK_BYTES).await;
@@ -133,7 +132,7 @@ fn each_server_adds_bandwidth() {
 
 #[test]
 fn a_light_load_is_not_forwarded() {
-    run(2, MACHINE_VERSION, Forwarding::WhenBusy, async |script, links| {
+    run(2, Forwarding::WhenBusy, async |script, links| {
         let client = connect(script, 0, 0).await;
         let chunk = upload(&client, 1, 1000).await;
         for _ in 0..20 {
@@ -146,7 +145,7 @@ fn a_light_load_is_not_forwarded() {
 #[test]
 fn a_standby_that_lacks_a_chunk_or_session_returns_the_download_and_rejoins() {
     for unread in [StalledPartitions::Uploads, StalledPartitions::Others] {
-        run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
+        run(2, Forwarding::Always, async |script, links| {
             let active = script.active_server();
             script.fault_on(1 - active, &FaultKind::ServerDeaf { unread, for_ms: 5000 });
             let client = connect(script, 0, 0).await;
@@ -173,7 +172,7 @@ fn a_failed_standby_delays_one_download_and_the_client_does_not_retry() {
     let faults =
         [FaultKind::ServerCrash { for_ms }, FaultKind::ServerPause { for_ms }, FaultKind::ServerCut { for_ms }];
     for failure in faults.map(Failure::Fault).into_iter().chain([Failure::Refuses(Topic::Bulk)]) {
-        run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
+        run(2, Forwarding::Always, async |script, links| {
             let (client, active) = (connect(script, 0, 0).await, script.active_server());
             let chunk = upload(&client, 1, 1000).await;
             assert_eq!(sender(&client, &chunk, links).await, 1 - active);
@@ -194,7 +193,7 @@ fn a_failed_standby_delays_one_download_and_the_client_does_not_retry() {
 
 #[test]
 fn only_the_active_server_reports_a_missing_chunk() {
-    run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
+    run(2, Forwarding::Always, async |script, links| {
         let (client, standby) = (connect(script, 0, 0).await, 1 - script.active_server());
         let chunk = upload(&client, 1, 1000).await;
         let result = download(&client, &[ChunkName { hash: [0; 32], ..chunk[0] }]).await;
@@ -207,7 +206,7 @@ fn only_the_active_server_reports_a_missing_chunk() {
 
 #[test]
 fn a_standby_that_has_missed_a_revocation_sends_nothing() {
-    run(2, MACHINE_VERSION, Forwarding::Always, async |script, links| {
+    run(2, Forwarding::Always, async |script, links| {
         // The member's last request is repeated, because its client stops asking once it learns of the revocation.
         let (mut config, last_read) = (script.device(1, 0), Arc::new(Mutex::new(None)));
         let (log, recorded) = (config.log.clone(), last_read.clone());
@@ -218,8 +217,8 @@ fn a_standby_that_has_missed_a_revocation_sends_nothing() {
             log.append(topic, partition, value)
         }));
         let (member, owner) = (Client::connect(config).await.unwrap(), connect(script, 0, 0).await);
-        let share = owner.create_share(&Name::new(b"share").unwrap(), owner.root()).await.unwrap().namespace;
-        owner.grant_share(share, &member.own_key(), Role::Writer).await.unwrap();
+        let share = owner.account().create_share(&Name::new(b"share").unwrap(), owner.root()).await.unwrap().namespace;
+        owner.account().grant_share(share, &member.account().own_key(), Role::Writer).await.unwrap();
         let (reader, standby) = (member.open_share(share, None).await.unwrap(), 1 - script.active_server());
         let chunk = upload(&reader, 1, 1000).await;
         assert_eq!(sender(&reader, &chunk, links).await, standby);
@@ -232,24 +231,7 @@ fn a_standby_that_has_missed_a_revocation_sends_nothing() {
 
         script.fault_on(standby, &FaultKind::ServerDeaf { unread: StalledPartitions::Others, for_ms: 60_000 });
         assert_eq!(repeat().await[standby], 1);
-        owner.revoke_share(share, &member.own_key().name).await.unwrap();
+        owner.account().revoke_share(share, &member.account().own_key().name).await.unwrap();
         assert_eq!(repeat().await, [0; 3]);
-    });
-}
-
-#[test]
-fn forwarding_starts_after_a_rolling_upgrade() {
-    run(2, 2, Forwarding::Always, async |script, links| {
-        let (client, first) = (connect(script, 0, 0).await, script.active_server());
-        let chunk = upload(&client, 1, 1000).await;
-        for server in [first, 1 - first] {
-            assert_eq!(sender(&client, &chunk, links).await, script.active_server());
-            assert_eq!(links.forwarding_records(), 0);
-            script.upgrade(server).await;
-            sleep(35 * SECOND).await;
-            // A failover repeats the latest downloads.
-            links.take_sent();
-        }
-        assert_eq!(sender(&client, &chunk, links).await, 1 - script.active_server());
     });
 }

@@ -1,10 +1,9 @@
 //! Clients keep acknowledged changes until a server has them on disk, and restore what the log loses.
 
 use bytes::Bytes;
-use kfs_client::{ClientConfig, WaitLimit, set_aside};
+use kfs_client::{ClientConfig, LossMark, WaitLimit, set_aside};
 use kfs_fs::error::FsError;
 use kfs_fs::{Caller, NewNode, ROOT};
-use kfs_machine::MACHINE_VERSION;
 use kfs_sim::{Backup, FaultKind, Lost, Mount, Script, StalledPartitions};
 use kfs_support::random::Random;
 use proto::frame::frames;
@@ -38,29 +37,29 @@ fn content() -> Vec<u8> {
 
 async fn create(mount: &Mount, append: bool) -> u64 {
     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-    mount.fs.mknod(USER, ROOT, b"file", node, &wait_limit()).await.expect("creates");
+    mount.fs.names().mknod(USER, ROOT, b"file", node, &wait_limit()).await.expect("creates");
     open(mount, append).await
 }
 
 async fn open(mount: &Mount, append: bool) -> u64 {
-    let stat = mount.fs.lookup(ROOT, b"file", &wait_limit()).await.expect("the file exists");
-    mount.fs.open(stat.ino, append, &wait_limit()).await.expect("opens").handle
+    let stat = mount.fs.names().lookup(ROOT, b"file", &wait_limit()).await.expect("the file exists");
+    mount.fs.files().open(stat.ino, append, &wait_limit()).await.expect("opens").handle
 }
 
 /// Writes, syncs and waits for the server's acknowledgement.
 async fn write(mount: &Mount, handle: u64, offset: u64, data: &[u8]) -> Result<(), FsError> {
     for (offset, part) in (offset..).step_by(1 << 17).zip(data.chunks(1 << 17)) {
-        mount.fs.write(handle, offset, part, &wait_limit()).await?;
+        mount.fs.files().write(handle, offset, part, &wait_limit()).await?;
     }
-    mount.fs.fsync(handle, &wait_limit()).await?;
-    mount.fs.sync_all(REPLAY).await
+    mount.fs.files().fsync(handle, &wait_limit()).await?;
+    mount.fs.flusher().sync_all(REPLAY).await
 }
 
 /// Reads the file through a new mount, after the others have had time to replay.
 async fn read_back(script: &Script) -> Result<Bytes, FsError> {
     sleep(REPLAY).await;
     let mount = script.mount(9, unjournaled).await;
-    mount.fs.read(open(&mount, false).await, 0, 16 << 20, &wait_limit()).await
+    mount.fs.files().read(open(&mount, false).await, 0, 16 << 20, &wait_limit()).await
 }
 
 fn conflicts(script: &Script) -> usize {
@@ -70,7 +69,7 @@ fn conflicts(script: &Script) -> usize {
 /// The file survives in a running mount, in a client without a journal, and in the journal of a killed mount.
 fn survives(lost: Lost, crashes: bool) {
     for (has_journal, is_killed) in [(true, false), (false, false), (true, true)] {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let mount = script.mount(0, if has_journal { journaled } else { unjournaled }).await;
             script.fault(&SLOW_INGEST);
             write(&mount, create(&mount, false).await, 0, &content()).await.expect("writes");
@@ -104,7 +103,7 @@ fn changes_are_replayed_after_a_crash_with_an_emptied_log() {
 
 #[test]
 fn an_fsync_that_waits_for_a_stopped_server_keeps_its_content() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, journaled).await;
         let (handle, content) = (create(&mount, false).await, content());
         script.fault(&CRASH);
@@ -120,7 +119,7 @@ fn an_fsync_that_waits_for_a_stopped_server_keeps_its_content() {
 
 #[test]
 fn chunks_are_repaired_when_no_server_notices_their_loss() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, journaled).await;
         script.fault(&SLOW_INGEST);
         write(&mount, create(&mount, false).await, 0, &content()).await.expect("writes");
@@ -133,7 +132,7 @@ fn chunks_are_repaired_when_no_server_notices_their_loss() {
 
 #[test]
 fn a_chunk_that_cannot_be_repaired_counts_as_a_lost_change() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, journaled).await;
         script.fault(&SLOW_INGEST);
         write(&mount, create(&mount, false).await, 0, &content()).await.expect("writes");
@@ -142,13 +141,13 @@ fn a_chunk_that_cannot_be_repaired_counts_as_a_lost_change() {
         script.lose(Lost::ExpiredUploads);
         script.recover().await;
         assert!(read_back(script).await.is_err());
-        assert!(mount.fs.client().lost_changes() > 0);
+        assert!(mount.fs.client().durability().check(LossMark::LOGIN).is_err());
     });
 }
 
 #[test]
 fn a_client_closes_only_after_a_checkpoint() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, unjournaled).await;
         script.fault(&SLOW_INGEST);
         write(&mount, create(&mount, false).await, 0, &content()).await.expect("writes");
@@ -164,7 +163,7 @@ fn a_client_closes_only_after_a_checkpoint() {
 #[test]
 fn a_full_journal_makes_the_writer_wait_for_the_server() {
     const JOURNAL_BYTES: u64 = 8 << 20;
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, |config| config.journal.as_mut().expect("is set").max_bytes = JOURNAL_BYTES).await;
         let (handle, content) = (create(&mount, false).await, Random::new(2).bytes(12 << 20));
         script.fault(&SLOW_INGEST);
@@ -178,7 +177,7 @@ fn a_full_journal_makes_the_writer_wait_for_the_server() {
 
 #[test]
 fn a_late_replay_does_not_overwrite_newer_work() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, journaled).await;
         let handle = create(&mount, false).await;
         sleep(Duration::from_secs(30)).await;
@@ -197,7 +196,7 @@ fn a_late_replay_does_not_overwrite_newer_work() {
 
 #[test]
 fn a_write_behind_a_lost_unjournaled_write_leaves_no_hole() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, |config| config.journal.as_mut().expect("is set").leaves_bytes = u64::MAX).await;
         let handle = create(&mount, false).await;
         write(&mount, handle, 0, &content()[..1 << 19]).await.expect("writes");
@@ -214,7 +213,7 @@ fn a_write_behind_a_lost_unjournaled_write_leaves_no_hole() {
 
 #[test]
 fn writes_fail_after_an_earlier_write_is_lost_with_the_servers_disk() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let mount = script.mount(0, journaled).await;
         let handle = create(&mount, false).await;
         sleep(Duration::from_secs(30)).await;
@@ -254,7 +253,7 @@ async fn backed_up(script: &mut Script, content: &[u8]) -> (Mount, u64, Backup) 
 #[test]
 fn a_journal_leaves_no_zeros_in_a_restored_file() {
     for is_own_write_lost in [true, false] {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let (mount, handle, backup) = backed_up(script, b"head").await;
             let other = script.mount(1, journaled).await;
             let writer = if is_own_write_lost { &mount } else { &other };
@@ -270,7 +269,7 @@ fn a_journal_leaves_no_zeros_in_a_restored_file() {
 
 #[test]
 fn a_journal_does_not_overwrite_a_restored_file_that_lacks_earlier_writes() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let (mount, handle, backup) = backed_up(script, b"old old").await;
         write(&mount, handle, 0, b"new").await.expect("writes");
         sleep(Duration::from_secs(30)).await;
@@ -283,7 +282,7 @@ fn a_journal_does_not_overwrite_a_restored_file_that_lacks_earlier_writes() {
 
 #[test]
 fn a_journal_continues_a_restored_file_that_lacks_nothing() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let (mount, handle, backup) = backed_up(script, b"head").await;
         write(&mount, handle, 4, b"body").await.expect("writes");
         write(&mount, handle, 8, b"tail").await.expect("writes");
@@ -298,7 +297,7 @@ fn a_journal_continues_a_restored_file_that_lacks_nothing() {
 #[test]
 fn a_change_applies_once_when_the_lost_tail_held_its_second_session() {
     for is_killed in [false, true] {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let (session, delayed) = (Arc::new(Mutex::new(None)), Arc::new(Mutex::new(Vec::new())));
             let delaying = |config: &mut ClientConfig| {
                 let (session, delayed) = (session.clone(), delayed.clone());
@@ -316,7 +315,7 @@ fn a_change_applies_once_when_the_lost_tail_held_its_second_session() {
             let handle = create(&mount, true).await;
             sleep(Duration::from_secs(30)).await;
             let end = script.end();
-            *session.lock().unwrap() = mount.fs.client().session().map(|session| session.0);
+            *session.lock().unwrap() = mount.fs.client().requests().session().map(|session| session.0);
             write(&mount, handle, 0, b"once").await.expect("writes");
             script.fault(&CRASH);
             script.truncate(end);
@@ -338,31 +337,31 @@ fn a_change_applies_once_when_the_lost_tail_held_its_second_session() {
 
 /// One mount's symlink is lost with the tail, and another mount's takes its place in the log. Returns whether they
 /// share an inode number, and the target that the first mount shows for the second link.
-fn symlinks_around_a_lost_tail(version: u32) -> (bool, Bytes) {
-    Script::run(version, async |script| {
+fn symlinks_around_a_lost_tail() -> (bool, Bytes) {
+    Script::run(async |script| {
         let (one, two, wait_limit) =
             (script.mount(0, unjournaled).await, script.mount(1, unjournaled).await, wait_limit());
-        let dir = two.fs.mkdir(USER, ROOT, b"dir", 0o755, &wait_limit).await.expect("creates").ino;
-        let own = one.fs.mkdir(USER, ROOT, b"own", 0o755, &wait_limit).await.expect("creates").ino;
+        let dir = two.fs.names().mkdir(USER, ROOT, b"dir", 0o755, &wait_limit).await.expect("creates").ino;
+        let own = one.fs.names().mkdir(USER, ROOT, b"own", 0o755, &wait_limit).await.expect("creates").ino;
         sleep(Duration::from_secs(1)).await;
         let end = script.end();
-        let first = one.fs.symlink(USER, own, b"link", b"first", &wait_limit).await.expect("creates");
+        let first = one.fs.names().symlink(USER, own, b"link", b"first", &wait_limit).await.expect("creates");
         script.fault(&CRASH);
         script.truncate(end);
-        let (second, ()) = tokio::join!(two.fs.symlink(USER, dir, b"link", b"second", &wait_limit), script.recover());
+        let (second, ()) =
+            tokio::join!(two.fs.names().symlink(USER, dir, b"link", b"second", &wait_limit), script.recover());
         let second = second.expect("creates");
         sleep(REPLAY).await;
-        (first.ino == second.ino, one.fs.readlink(second.ino, &wait_limit).await.expect("reads"))
+        (first.ino == second.ino, one.fs.names().readlink(second.ino, &wait_limit).await.expect("reads"))
     })
 }
 
 #[test]
 fn an_inode_number_is_not_reused_after_a_lost_tail() {
-    assert!(symlinks_around_a_lost_tail(1).0, "version 1 has the defect");
-    assert!(!symlinks_around_a_lost_tail(MACHINE_VERSION).0);
+    assert!(!symlinks_around_a_lost_tail().0);
 }
 
 #[test]
 fn a_symlink_keeps_its_target_after_a_lost_tail() {
-    assert_eq!(symlinks_around_a_lost_tail(MACHINE_VERSION).1, "second");
+    assert_eq!(symlinks_around_a_lost_tail().1, "second");
 }

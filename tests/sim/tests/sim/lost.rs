@@ -1,8 +1,7 @@
 //! Fixed plans for cases of log loss that random seeds rarely reach.
 
-use super::{create_replies, empty_plan, faults_at, side_by_side};
+use super::{empty_plan, faults_at, side_by_side};
 use kfs_sim::{Content, Fault, FaultKind, Lost, Plan, StalledPartitions, Step, run};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Broker and server lose power, and the tail loss removes records that allocated inode numbers.
 fn with_tail_loss(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
@@ -11,38 +10,6 @@ fn with_tail_loss(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
     let mut plan = Plan { clients, faults, journal: true, pace_ms: 0, ..empty_plan(seed) };
     (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
     plan
-}
-
-/// A mount creates and writes files during a tail loss. Another mount's files get some of the same inode numbers.
-#[test]
-fn inodes_that_share_a_number_after_tail_loss_stay_distinct() {
-    let plan = |seed: u64| {
-        let content = Content { offset: 0, len: 100, fill: 1 };
-        let file = |name| [Step::Create((1, name)), Step::Write((1, name), content), Step::SleepMs(100)];
-        let mut works = vec![Step::SleepMs(1000), Step::Lookup((1, 1))];
-        works.extend((0..4).flat_map(file).chain([Step::SleepMs(20_000)]).chain((4..7).flat_map(file)));
-        let clients =
-            vec![vec![works], (0..4).map(|name| vec![Step::SleepMs(1400), Step::Create((2, name))]).collect()];
-        // Only machine version 1 gives a number out twice.
-        let mut plan = with_tail_loss(seed, clients);
-        plan.servers.supports = 1;
-        plan
-    };
-    let (met, late) = (AtomicU64::new(0), AtomicU64::new(0));
-    side_by_side(60, |seed| {
-        let report = run(&plan(seed), true);
-        assert_eq!(report.violation, None, "plan {seed}");
-        let replies = create_replies(&report.trace);
-        let is_taken = |(_, reply): &(&str, &str)| reply.starts_with("refused why=Stale");
-        met.fetch_add(replies.iter().any(is_taken).into(), Ordering::Relaxed);
-        // Inodes created in the new epoch have numbers from 2^24 on.
-        for (_, reply) in replies.iter().filter(|(create, reply)| create.contains("=n6") && reply.contains("at=2/")) {
-            assert!(reply.contains("ino=1:1677"), "plan {seed}: {reply}");
-            late.fetch_add(1, Ordering::Relaxed);
-        }
-    });
-    assert!(met.into_inner() > 0, "no change has met a number that was taken");
-    assert!(late.into_inner() > 0, "nothing was made in a new epoch");
 }
 
 #[test]

@@ -39,7 +39,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::AppendAtZero, 22),
     (Bug::WriteBeyondQuota, 32),
     (Bug::CreateBeyondQuota, 54),
-    (Bug::ReserveNotSpent, 32),
+    (Bug::ReserveNotSpent, 13),
     (Bug::ReserveOutlivesSession, 1671),
     (Bug::SharedBesideExclusive, 8),
     (Bug::LockOutlivesSession, 18),
@@ -116,7 +116,7 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::ForgetInodeInvalidation, 15),
     (Bug::ChangesUnsettled, 4),
     (Bug::ReplacedAppliedNothing, 8),
-    (Bug::LockIgnoresDelegation, 3),
+    (Bug::LockIgnoresDelegation, 24),
     (Bug::LockOutlivesSession, 1),
     (Bug::DelegateLocked, 7),
     (Bug::ForfeitedGoesOn, 1),
@@ -124,21 +124,20 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::GrantFromOldAnswer, 2),
     (Bug::KernelKeepsRecalled, 47),
     (Bug::ViewOvertakesAll, 7),
-    (Bug::QuotaForgetsWritten, 2),
+    (Bug::QuotaForgetsWritten, 7),
     (Bug::LateAnswerRevives, 21),
     (Bug::XattrsForEver, 4),
-    (Bug::ViewBeforeConfirmed, 1),
-    (Bug::TellOneHolder, 1),
+    (Bug::ViewBeforeConfirmed, 4),
     (Bug::RemoveFullDirectory, 0),
     (Bug::RemovedAfterRefused, 0),
     (Bug::CheckpointInTwoSteps, 3),
     (Bug::ServeDamaged, 4),
     (Bug::NeverHeal, 4),
     (Bug::DroppedNamesAbsent, 0),
-    (Bug::ReadMissesCut, 1),
-    (Bug::GiveBackKeeps, 2),
-    (Bug::AnswerBeforeConfirmed, 7),
-    (Bug::ReserveOutlivesSession, 4),
+    (Bug::ReadMissesCut, 2),
+    (Bug::GiveBackKeeps, 0),
+    (Bug::AnswerBeforeConfirmed, 0),
+    (Bug::ReserveOutlivesSession, 1),
     (Bug::OvertakenApplied, 0),
     (Bug::AgainOvertaken, 0),
     (Bug::TrimUningested, 0),
@@ -146,21 +145,14 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::RemovedNotFound, 73),
 ];
 
-/// The recorded seeds are for machine version 2, whose behaviour is frozen.
-fn plan(bug: Bug, seed: u64) -> Plan {
-    let mut plan = Plan::to_find(bug, seed);
-    plan.servers.supports = 2;
-    plan
-}
-
 #[test]
 fn every_planted_bug_is_found() {
     let missed = Mutex::new(Vec::new());
     side_by_side(FOUND_BY.len() as u64, |number| {
         let (bug, seed) = FOUND_BY[number as usize];
         let delays = DELAYS.iter().find(|(of, _)| *of == bug).map_or(seed, |(_, delays)| *delays);
-        let found_by = Plan { seed: delays, ..plan(bug, seed) };
-        let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, plan(bug, seed)]);
+        let found_by = Plan { seed: delays, ..Plan::to_find(bug, seed) };
+        let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, Plan::to_find(bug, seed)]);
         let mut plans = std::iter::once(found_by.clone()).chain(others);
         // A plan that also fails without the bug does not count.
         let fails = |plan: &Plan, bug| run_with(plan, false, bug).violation.is_some();

@@ -1,7 +1,6 @@
 //! Counts the foreign downloads that clients receive on a shared partition of `bulk`.
 
 use kfs_client::{Client, ClientConfig};
-use kfs_machine::MACHINE_VERSION;
 use kfs_sim::Script;
 use proto::chunk::ChunkName;
 use proto::log::altered::Altered;
@@ -50,7 +49,7 @@ impl Metered {
     async fn download(&self, chunk: &ChunkName, times: usize) {
         for _ in 0..times {
             sleep(Duration::from_millis(20)).await;
-            self.client.download(chunk, Some(0), &self.client.patience()).await.unwrap();
+            self.client.content().download(chunk, Some(0), &self.client.patience()).await.unwrap();
         }
     }
 }
@@ -64,7 +63,7 @@ async fn neighbours(script: &Script) -> (Metered, Metered, ChunkName) {
         if clients.contains_key(&partition) {
             assert!(clients.keys().copied().eq(0..60), "all but the reserved partitions: {:?}", clients.keys());
             let content = new.client.keys().seal_content(&kfs_support::random::Random::new(1).bytes(100_000)).unwrap();
-            let chunk = new.client.upload_chunk(&content, &new.client.patience()).await.unwrap();
+            let chunk = new.client.content().upload_chunk(&content, &new.client.patience()).await.unwrap();
             return (clients.remove(&partition).unwrap(), new, chunk);
         }
         clients.insert(partition, new);
@@ -73,7 +72,7 @@ async fn neighbours(script: &Script) -> (Metered, Metered, ChunkName) {
 
 #[test]
 fn an_idle_client_receives_no_downloads_and_resumes() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let (idle, busy, chunk) = neighbours(script).await;
         sleep(Duration::from_secs(7)).await;
         busy.download(&chunk, 20).await;
@@ -87,15 +86,13 @@ fn an_idle_client_receives_no_downloads_and_resumes() {
 }
 
 #[test]
-fn busy_clients_separate_once_all_servers_are_upgraded() {
-    for (version, expected) in [(2, 190..=200), (MACHINE_VERSION, 100..=119)] {
-        Script::run(version, async |script| {
-            let (one, other, chunk) = neighbours(script).await;
-            tokio::join!(one.download(&chunk, 100), other.download(&chunk, 100));
-            sleep(Duration::from_secs(1)).await;
-            let received = [one.received(), other.received()];
-            assert_eq!(received[0].partition == received[1].partition, version == 2, "{received:?}");
-            assert!(received.iter().all(|got| expected.contains(&got.chunks)), "version {version}: {received:?}");
-        });
-    }
+fn busy_clients_separate() {
+    Script::run(async |script| {
+        let (one, other, chunk) = neighbours(script).await;
+        tokio::join!(one.download(&chunk, 100), other.download(&chunk, 100));
+        sleep(Duration::from_secs(1)).await;
+        let received = [one.received(), other.received()];
+        assert_ne!(received[0].partition, received[1].partition, "{received:?}");
+        assert!(received.iter().all(|got| (100..=119).contains(&got.chunks)), "{received:?}");
+    });
 }

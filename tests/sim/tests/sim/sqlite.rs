@@ -48,9 +48,9 @@ fn read_transactions_share_records_and_never_wait() {
 
 /// The test gets the directory and the database's handle.
 fn with_database(test: impl AsyncFnOnce(&Fs, u64, u64)) {
-    Script::run(4, async |script| {
+    Script::run(async |script| {
         let mount = script.mount_at(0, ROUND_TRIP, |_| ()).await;
-        let dir = mount.fs.mkdir(USER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("creates").ino;
+        let dir = mount.fs.names().mkdir(USER, ROOT, b"dir", 0o755, &wait_limit()).await.expect("creates").ino;
         let db = create(&mount.fs, dir, b"db").await;
         commit(&mount.fs, dir, db).await;
         test(&mount.fs, dir, db).await;
@@ -63,24 +63,24 @@ async fn commit(fs: &Fs, dir: u64, db: u64) {
     let journal = create(fs, dir, b"db-journal").await;
     set_locks(fs, db, &[(PENDING, Some(Exclusive)), (READERS, Some(Exclusive))]).await;
     for (handle, bytes) in [(journal, 8720), (journal, 12), (db, 8192)] {
-        fs.write(handle, 0, &vec![7; bytes], &wait_limit()).await.expect("writes");
-        fs.fsync(handle, &wait_limit()).await.expect("syncs");
+        fs.files().write(handle, 0, &vec![7; bytes], &wait_limit()).await.expect("writes");
+        fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
     }
-    fs.release(journal).expect("closes");
-    fs.unlink(dir, b"db-journal", &wait_limit()).await.expect("deletes");
+    fs.files().release(journal).expect("closes");
+    fs.names().unlink(dir, b"db-journal", &wait_limit()).await.expect("deletes");
     set_locks(fs, db, &[(READERS, Some(Shared)), (PENDING, None), (LockRange::WHOLE, None)]).await;
 }
 
 async fn create(fs: &Fs, dir: u64, name: &[u8]) -> u64 {
-    fs.create(USER, dir, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("creates").1.handle
+    fs.files().create(USER, dir, name, 0o644, CreateHow::default(), &wait_limit()).await.expect("creates").1.handle
 }
 
 async fn set_locks(fs: &Fs, db: u64, locks: &[(LockRange, Option<LockMode>)]) {
     for &(range, mode) in locks {
         let call = LockCall { owner: 1, kind: Some(LockKind::Process), pid: 1, range };
         match mode {
-            Some(mode) => fs.lock(db, call, mode, false, &wait_limit()).await.expect("locks"),
-            None => fs.unlock(db, call, &wait_limit()).await.expect("unlocks"),
+            Some(mode) => fs.files().lock(db, call, mode, false, &wait_limit()).await.expect("locks"),
+            None => fs.files().unlock(db, call, &wait_limit()).await.expect("unlocks"),
         }
     }
 }

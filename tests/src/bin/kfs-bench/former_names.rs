@@ -52,11 +52,11 @@ async fn make_names(client: Client, rounds: usize) -> Result<()> {
     creations.buffered(IN_FLIGHT).try_collect::<Vec<_>>().await?;
     for round in 0..rounds {
         // History keeps only the names that a mark shows.
-        client.request(Extension::History(HistoryRequest::Resolve(When::Now)), &client.patience()).await?;
+        client.requests().call(Extension::History(HistoryRequest::Resolve(When::Now)), &client.patience()).await?;
         let rename = |number: usize| async move {
             let [from, to] = [number, number + FILES].map(|number| Name::new(number.to_string().as_bytes()));
             let rename = Upload::Rename { from_dir: dir, from: from?, to_dir: dir, to: to?, how: RenameHow::Replace };
-            client.call(Op::Upload(rename), Default::default(), &client.patience()).await?;
+            client.requests().call(Op::Upload(rename), &client.patience()).await?;
             anyhow::Ok(())
         };
         stream::iter(round * FILES..(round + 1) * FILES).map(rename).buffered(IN_FLIGHT).try_collect::<()>().await?;
@@ -69,7 +69,7 @@ async fn print_latency(client: &Client, label: &str, is_done: impl Fn() -> bool)
     let mut times_ms = Vec::new();
     while !is_done() {
         let start = Instant::now();
-        client.call(Op::View(View::Getattr { ino: client.root() }), Default::default(), &client.patience()).await?;
+        client.requests().call(View::Getattr { ino: client.root() }, &client.patience()).await?;
         times_ms.push(start.elapsed().as_secs_f64() * 1000.0);
     }
     let [median, longest] = [0.5, 1.0].map(|share| quantile(times_ms.iter().copied(), share).unwrap_or(f64::NAN));

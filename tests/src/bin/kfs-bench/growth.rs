@@ -108,7 +108,7 @@ pub async fn create(client: &Client, dir: Ino, name: &str, kind: FileKind) -> Re
         reserved: false,
     };
     let op = Op::Upload(Upload::Create { dir, name: Name::new(name.as_bytes())?, new });
-    match client.call(op, Default::default(), &client.patience()).await?.outcome {
+    match client.requests().call(op, &client.patience()).await?.outcome {
         Outcome::Entry(attr) => Ok(attr.ino),
         other => bail!("{name} was to be made: {other:?}"),
     }
@@ -228,8 +228,7 @@ async fn time_requests(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Ve
     let client = cluster.client(USER).await?;
     let mut random = Random::new(all.len() as u64);
     let mut any = || all[random.below(all.len() as u64) as usize].clone();
-    let view =
-        async |client: &Client, view: View| client.call(Op::View(view), Default::default(), &client.patience()).await;
+    let view = async |client: &Client, view: View| client.requests().call(view, &client.patience()).await;
     let mut found = Vec::new();
     for lookup in [false, true] {
         let mut times = Vec::new();
@@ -247,7 +246,7 @@ async fn time_requests(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Ve
         let (client, inodes) = (client.clone(), (0..500).map(|_| any().2).collect::<Vec<_>>());
         tasks.spawn(async move {
             for ino in inodes {
-                client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await?;
+                client.requests().call(View::Getattr { ino }, &client.patience()).await?;
             }
             Ok::<_, CallError>(())
         });

@@ -35,7 +35,7 @@ use harness::quantile::median;
 use harness::{Cluster, Mount};
 use kfs_client::Client;
 use proto::Ino;
-use proto::message::{Op, View};
+use proto::message::View;
 use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -137,7 +137,7 @@ fn link_rate(mbit: u32) -> Option<f64> {
 fn main() -> ExitCode {
     // This binary acts as `kfs`, `kfs-mount` or `kfs-server` when invoked under that name.
     if let Some(code) = harness::programs::dispatch() {
-        proto::exit::now(code);
+        kfs_base::exit::now(code);
     }
     harness::setup::use_bare();
     match run(&Args::parse()) {
@@ -297,9 +297,8 @@ fn time_getattrs(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
     runtime.block_on(async {
         let client = cluster.client("bench").await?;
         let ino = client.root();
-        let getattr = async |client: &Client, ino: Ino| {
-            client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await
-        };
+        let getattr =
+            async |client: &Client, ino: Ino| client.requests().call(View::Getattr { ino }, &client.patience()).await;
         let mut times = Vec::with_capacity(getattrs);
         for _ in 0..getattrs {
             let start = Instant::now();
@@ -312,7 +311,7 @@ fn time_getattrs(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
             let client = client.clone();
             tasks.spawn(async move {
                 for _ in 0..10 * getattrs / WINDOW {
-                    client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await?;
+                    client.requests().call(View::Getattr { ino }, &client.patience()).await?;
                 }
                 Ok::<_, kfs_client::CallError>(())
             });

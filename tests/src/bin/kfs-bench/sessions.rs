@@ -107,7 +107,7 @@ async fn request_rates(
                         }
                         Workload::Getattr => {
                             let op = Op::View(View::Getattr { ino: dir });
-                            client.call(op, Default::default(), &client.patience()).await?;
+                            client.requests().call(op, &client.patience()).await?;
                         }
                     }
                     sent += 1;

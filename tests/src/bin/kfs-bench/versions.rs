@@ -1,12 +1,12 @@
-//! Measures what versions cost: snapshots, restores, past mounts, write overhead and history growth.
+//! Measures what versions cost: snapshots, restores, past mounts and history growth.
 
 use crate::{at_least, executable, through};
 use anyhow::{Context, Result};
 use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::quantile::median;
-use harness::{Cluster, Mount, Process, Scratch, run, sh};
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use harness::{Cluster, Mount, sh};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, REQUEST_PARTITIONS, Topic};
 use std::fs;
 use std::time::Instant;
@@ -19,7 +19,7 @@ pub struct VersionsArgs {
     /// Size of the file that is restored and read, in MiB.
     #[arg(long = "bulk", value_name = "MIB", default_value_t = 1024, value_parser = at_least(1))]
     bulk_mib: usize,
-    /// Rounds of snapshots, untar and git clone; medians are printed.
+    /// Rounds of snapshots; medians are printed.
     #[arg(long, default_value_t = 5, value_parser = at_least(1))]
     rounds: usize,
 }
@@ -29,7 +29,6 @@ pub fn measure(args: &VersionsArgs) -> Result<()> {
     unsafe { std::env::set_var("KFS_TEST_BROKER", "kafka") };
     let cluster = Cluster::start_with(&executable()?, Broker::shared)?;
     snapshots(&cluster, args)?;
-    write_overhead(&cluster, args.rounds)?;
     growth(&cluster)?;
     restore_and_read(&cluster, args.bulk_mib)
 }
@@ -51,33 +50,6 @@ fn snapshots(cluster: &Cluster, args: &VersionsArgs) -> Result<()> {
         println!("kfs snapshot create, {files} files: {:.3} s (goal: the same)", median(times));
     }
     mount.unmount()
-}
-
-/// Compares with a second cluster on the same broker, held at machine version 1.
-fn write_overhead(cluster: &Cluster, rounds: usize) -> Result<()> {
-    let old = Cluster::bare(&executable()?, Broker::shared)?;
-    old.server_command(&["init"]).arg("--recovery").arg(old.dir().join("recovery.key")).finish()?;
-    let mut command = old.server_command(&["run", "--machine-version", "1"]).command;
-    let server = Process::start("kfs-server", &mut command, &old.dir().join("server.log"))?;
-    run::wait_for("the version-1 server", READY_BOUND, || server.output().contains("ready").then_some(()))?;
-    let (mounts, source) = ([new_user(&old, "writes")?, new_user(cluster, "writes")?], Scratch::new("source"));
-    let prepare = "for d in {1..40}; do mkdir -p tree/$d; seq ${d}00000 ${d}24999 | split -l 500 - tree/$d/; done
-        tar cf tree.tar tree; cd tree; git init -q; git add .; git commit -qm all; git gc -q";
-    sh(source.path(), prepare, &[])?;
-    for (what, work) in [("untar", r#"tar xf "$1/tree.tar""#), ("git clone", r#"git clone -q "file://$1/tree""#)] {
-        let (script, mut pairs) = (format!("cd $(mktemp -d -p .); {work}; sync ."), Vec::new());
-        for round in 0..rounds {
-            let mut pair = [0.0; 2];
-            for side in [round % 2, 1 - round % 2] {
-                pair[side] = seconds(|| sh(mounts[side].path(), &script, &[source.path()]))?;
-            }
-            pairs.push(pair);
-        }
-        let [without, with] = [0, 1].map(|side| median(pairs.iter().map(|pair| pair[side])));
-        let ratio = median(pairs.iter().map(|pair| pair[1] / pair[0]));
-        println!("{what}, 2000 files: {without:.2} s without marks, {with:.2} s with, {ratio:.2}x (goal: < 1.1x)");
-    }
-    mounts.iter().try_for_each(Mount::unmount)
 }
 
 fn growth(cluster: &Cluster) -> Result<()> {

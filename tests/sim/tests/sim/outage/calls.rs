@@ -3,7 +3,7 @@
 use super::*;
 use crate::side_by_side;
 use kfs_client::{ClientConfig, JournalConfig};
-use kfs_fs::{Fs, NewNode, SetAttr, SetTime};
+use kfs_fs::{Fs, FsConfig, NewNode, SetAttr, SetTime};
 use kfs_sim::{FaultKind, Rng, Setup};
 use proto::log::LogError;
 use proto::log::altered::Altered;
@@ -98,7 +98,7 @@ struct Place {
 
 #[test]
 fn an_outage_leaves_what_the_caller_was_told() {
-    let healthy = Script::run(MACHINE_VERSION, async |script| {
+    let healthy = Script::run(async |script| {
         let (mount, mut states) = (script.mount(0, |_| ()).await, BTreeMap::new());
         for call in CALLS {
             let place = prepare(&mount.fs, call).await;
@@ -115,9 +115,7 @@ fn an_outage_leaves_what_the_caller_was_told() {
     side_by_side(seeds, |seed| {
         let mut rng = Rng::new(seed, "outage");
         let scenario = Scenario::draw(seed, &mut rng);
-        let found = Script::run_with(scenario.setup, MACHINE_VERSION, async |script| {
-            scenario.run(script, &mut rng, &healthy).await
-        });
+        let found = Script::run_with(scenario.setup, async |script| scenario.run(script, &mut rng, &healthy).await);
         if !found.is_empty() {
             wrong.lock().unwrap().push(format!("seed {seed}, {scenario:?}:\n  {}", found.join("\n  ")));
         }
@@ -129,24 +127,25 @@ fn an_outage_leaves_what_the_caller_was_told() {
 #[test]
 fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
     const TRIP: Duration = Duration::from_millis(200);
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let (laptop, desktop) = (script.mount_at(0, TRIP, |_| ()).await, script.mount(1, |_| ()).await);
         let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let Place { file, handle, .. } = prepare(fs, "save").await;
-        fs.wait_for_replies(p).await.expect("is acknowledged");
-        let (watched, unset) = (desktop.fs.open(file, false, p).await.expect("opens").handle, SetAttr::default());
+        fs.flusher().wait_for_replies(p).await.expect("is acknowledged");
+        let (watched, unset) =
+            (desktop.fs.files().open(file, false, p).await.expect("opens").handle, SetAttr::default());
         for (text, pause, trips) in [("first", 1, 2), ("2nd", 0, 1), ("", 0, 1)] {
-            fs.getattr(file, p).await.expect("exists");
+            fs.attributes().getattr(file, p).await.expect("exists");
             sleep(Duration::from_secs(pause)).await;
             let start = Instant::now();
-            assert_eq!(fs.truncate_on_open(file, unset, p).await.expect("truncates").size, 0);
-            assert_eq!(fs.getattr(file, p).await.expect("exists").size, 0);
+            assert_eq!(fs.attributes().truncate_on_open(file, unset, p).await.expect("truncates").size, 0);
+            assert_eq!(fs.attributes().getattr(file, p).await.expect("exists").size, 0);
             if !text.is_empty() {
-                fs.write(handle, 0, text.as_bytes(), p).await.expect("writes");
+                fs.files().write(handle, 0, text.as_bytes(), p).await.expect("writes");
             }
-            fs.flush(handle, p).await.expect("closes");
+            fs.files().flush(handle, p).await.expect("closes");
             assert_eq!(start.elapsed().as_millis() / TRIP.as_millis(), trips, "{text:?}, in virtual time");
-            assert_eq!(desktop.fs.read(watched, 0, 100, p).await.expect("reads"), text);
+            assert_eq!(desktop.fs.files().read(watched, 0, 100, p).await.expect("reads"), text);
         }
     });
 }
@@ -155,12 +154,20 @@ fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
 fn a_change_that_times_out_behind_a_recall_is_cancelled() {
     with_laptop(async |script, laptop| {
         let (desktop, place) = (script.mount(1, |_| ()).await, prepare(&laptop.fs, "held").await);
-        laptop.fs.sync_all(LONG_OUTAGE).await.expect("syncs");
+        laptop.fs.flusher().sync_all(LONG_OUTAGE).await.expect("syncs");
         let before = state(&laptop.fs, "held").await;
         laptop.disconnect(Duration::from_secs(5));
-        desktop.fs.unlink(place.dir, b"file", &WaitLimit::within(Duration::from_secs(1))).await.expect_err("times out");
+        desktop
+            .fs
+            .names()
+            .unlink(place.dir, b"file", &WaitLimit::within(Duration::from_secs(1)))
+            .await
+            .expect_err("times out");
         sleep(Duration::from_secs(20)).await;
-        assert_eq!((state(&desktop.fs, "held").await, desktop.fs.client().failed_calls()), (before, Vec::new()));
+        assert_eq!(
+            (state(&desktop.fs, "held").await, desktop.fs.client().requests().failed_calls()),
+            (before, Vec::new())
+        );
     });
 }
 
@@ -171,28 +178,31 @@ fn direct_and_batched_calls_are_withdrawn() {
         File::create(&laptop, ROOT, "file").await;
         let (client, short) = (laptop.fs.client(), WaitLimit::within(TIMEOUT));
         let unlink = || Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"file").unwrap() });
-        let batched = || client.call_batched(unlink(), None, Bytes::new(), &short);
+        let batched = || client.requests().call_batched(unlink(), &short);
         laptop.disconnect(2 * TIMEOUT);
-        let results = tokio::join!(client.call(unlink(), Bytes::new(), &short), batched(), batched());
+        let results = tokio::join!(client.requests().call(unlink(), &short), batched(), batched());
         assert!(matches!(results, (Err(_), Err(_), Err(_))));
-        client.drain(LONG_OUTAGE).await;
+        client.durability().drain(LONG_OUTAGE).await;
         assert_eq!(File::open(&script.mount(1, |_| ()).await, "file").await.read().await.expect("reads"), "old");
     });
 }
 
 #[test]
 fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
-    Script::run(MACHINE_VERSION, async |script| {
+    Script::run(async |script| {
         let laptop = script.mount(0, |config| config.journal = None).await;
         let (source, target) = (File::create(&laptop, ROOT, "source").await, prepare(&laptop.fs, "cp").await);
         let (fs, short) = (&laptop.fs, &WaitLimit::within(TIMEOUT));
-        fs.sync_all(LONG_OUTAGE).await.expect("syncs");
+        fs.flusher().sync_all(LONG_OUTAGE).await.expect("syncs");
         laptop.disconnect(2 * TIMEOUT);
-        fs.truncate_on_open(target.file, SetAttr::default(), short).await.expect("the server has just replied");
-        fs.copy_range((source.handle, 0), (target.handle, 0), 1 << 30, short).await.expect_err("times out");
+        fs.attributes()
+            .truncate_on_open(target.file, SetAttr::default(), short)
+            .await
+            .expect("the server has just replied");
+        fs.files().copy_range((source.handle, 0), (target.handle, 0), 1 << 30, short).await.expect_err("times out");
         sleep(LONG_OUTAGE).await;
-        assert_eq!(fs.read(target.handle, 0, 100, &wait_limit()).await.expect("reads"), "old");
-        assert_eq!(fs.client().failed_calls().len(), 1);
+        assert_eq!(fs.files().read(target.handle, 0, 100, &wait_limit()).await.expect("reads"), "old");
+        assert_eq!(fs.client().requests().failed_calls().len(), 1);
     });
 }
 
@@ -200,7 +210,7 @@ fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
 #[test]
 fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
     for has_arrived in [false, true] {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let is_mounted = Arc::new(AtomicBool::new(false));
             let loses_acks = is_mounted.clone();
             let configure = |config: &mut ClientConfig| {
@@ -219,20 +229,20 @@ fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
             let laptop = script.mount_at(0, Duration::from_millis(200), configure).await;
             is_mounted.store(true, Ordering::Relaxed);
             let (fs, short) = (&laptop.fs, WaitLimit::within(Duration::from_secs(3)));
-            let session = fs.client().session();
+            let session = fs.client().requests().session();
             let cut = async {
                 if has_arrived {
                     sleep(Duration::from_millis(150)).await;
                 }
                 laptop.disconnect(Duration::from_secs(6));
             };
-            tokio::join!(cut, fs.mkdir(USER, ROOT, b"lock", 0o755, &short)).1.expect_err("times out");
-            assert_eq!(fs.client().failed_calls(), [r#"may still take effect: create "lock""#]);
+            tokio::join!(cut, fs.names().mkdir(USER, ROOT, b"lock", 0o755, &short)).1.expect_err("times out");
+            assert_eq!(fs.client().requests().failed_calls(), [r#"may still take effect: create "lock""#]);
             sleep(Duration::from_secs(20)).await;
-            assert_eq!(fs.lookup(ROOT, b"lock", &wait_limit()).await.is_ok(), has_arrived);
+            assert_eq!(fs.names().lookup(ROOT, b"lock", &wait_limit()).await.is_ok(), has_arrived);
             let expected = Vec::from_iter(has_arrived.then_some(r#"took effect: create "lock""#));
-            assert_eq!(fs.client().failed_calls(), expected);
-            assert_eq!(fs.client().session(), session);
+            assert_eq!(fs.client().requests().failed_calls(), expected);
+            assert_eq!(fs.client().requests().session(), session);
         });
     }
 }
@@ -296,7 +306,7 @@ impl Scenario {
         let is_killed = matches!(self.trouble, ExtraFault::KilledInCall | ExtraFault::KilledAfterCall);
         let waited = if self.trouble == ExtraFault::KilledInCall { TIMEOUT / 2 } else { TIMEOUT * 3 / 2 };
         tokio::time::sleep_until(last_call + waited).await;
-        let named_in_outage = laptop.fs.client().failed_calls();
+        let named_in_outage = laptop.fs.client().requests().failed_calls();
         let open_lists = read_open_lists(&script.journal_dir(0));
         if is_killed {
             laptop.kill();
@@ -312,18 +322,18 @@ impl Scenario {
             open_lists.iter().for_each(|(path, list)| std::fs::write(path, list).expect("writes"));
             laptop = self.mount(script, 0).await;
         }
-        laptop.fs.client().drain(LONG_OUTAGE).await;
+        laptop.fs.client().durability().drain(LONG_OUTAGE).await;
         sleep(Duration::from_secs(10)).await;
 
         let (own, found) = (states(&laptop).await, states(&desktop).await);
-        let named = laptop.fs.client().failed_calls();
+        let named = laptop.fs.client().requests().failed_calls();
         let mut wrong = Vec::new();
         for ((((call, result), own), found), place) in CALLS.into_iter().zip(result).zip(own).zip(found).zip(places) {
             let ([before, after], result) = (&healthy[call], *result.lock().unwrap());
             let names = |lines: &[String]| lines.iter().any(|line| line.contains(&format!("\"{call}/")));
             let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == ExtraFault::KilledInCall);
             // Once submitted, this is replayed like a write, and the next mount names the files that were open.
-            let names_open_files = laptop.fs.client().interrupted_files().contains(&proto::Ino(place.file));
+            let names_open_files = laptop.fs.client().handles().interrupted_files().contains(&proto::Ino(place.file));
             let is_reported =
                 is_reported || call == "truncate" && self.trouble == ExtraFault::KilledInCall && names_open_files;
             let is_right = match result {
@@ -353,17 +363,22 @@ impl Scenario {
         let max_bytes = if self.trouble == ExtraFault::JournalFull { 1024 } else { 16 << 20 };
         let journal = JournalConfig { dir: script.journal_dir(number), max_bytes, leaves_bytes: 0 };
         let (journal, distance) = ((number == 0).then_some(journal), Duration::from_millis(ROUND_TRIP_MS));
-        let mut mount = script.mount_at(number, distance, |config| config.journal.clone_from(&journal)).await;
+        let configure_fs = |config: &mut FsConfig| config.offline_reads = self.has_offline_reads && number == 0;
+        let mut mount =
+            script.mount_with(number, distance, |config| config.journal.clone_from(&journal), configure_fs).await;
         if self.in_share {
             let home = mount.fs.client();
-            let share = match home.shares().await.expect("lists").pop() {
+            let share = match home.account().shares().await.expect("lists").pop() {
                 Some(share) => share.namespace,
-                None => home.create_share(&Name::new(b"team").unwrap(), home.root()).await.expect("shares").namespace,
+                None => {
+                    home.account()
+                        .create_share(&Name::new(b"team").unwrap(), home.root())
+                        .await
+                        .expect("shares")
+                        .namespace
+                }
             };
             mount.enter_share(share, journal).await;
-        }
-        if self.has_offline_reads && number == 0 {
-            mount.fs.enable_offline_reads();
         }
         mount
     }
@@ -378,12 +393,12 @@ fn read_open_lists(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 async fn prepare(fs: &Fs, name: &str) -> Place {
     let p = &wait_limit();
-    let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates").ino;
-    fs.mkdir(USER, dir, b"dir", 0o755, p).await.expect("creates");
-    let (file, opened) = fs.create(USER, dir, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
-    fs.note_access_mode(opened.handle, libc::O_WRONLY);
-    fs.write(opened.handle, 0, b"old text", p).await.expect("writes");
-    fs.setxattr(file.ino, b"user.x", b"old", XattrHow::Set, p).await.expect("sets");
+    let dir = fs.names().mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates").ino;
+    fs.names().mkdir(USER, dir, b"dir", 0o755, p).await.expect("creates");
+    let (file, opened) = fs.files().create(USER, dir, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
+    fs.files().note_access_mode(opened.handle, libc::O_WRONLY);
+    fs.files().write(opened.handle, 0, b"old text", p).await.expect("writes");
+    fs.attributes().setxattr(file.ino, b"user.x", b"old", XattrHow::Set, p).await.expect("sets");
     Place { dir, file: file.ino, handle: opened.handle }
 }
 
@@ -397,34 +412,38 @@ async fn perform(
     let (p, unset) = (&WaitLimit::within(TIMEOUT), SetAttr::default());
     match call {
         "save" => {
-            let handle = fs.open(file, false, p).await?.handle;
-            fs.truncate_on_open(file, unset, p).await?;
+            let handle = fs.files().open(file, false, p).await?.handle;
+            fs.attributes().truncate_on_open(file, unset, p).await?;
             *result.lock().unwrap() = CallResult::Opened;
-            fs.write(handle, 0, b"new", p).await?;
+            fs.files().write(handle, 0, b"new", p).await?;
         }
-        "write" => _ = fs.write(handle, 0, b"new", p).await?,
-        "create" => _ = fs.create(USER, dir, b"new", 0o644, CreateHow::default(), p).await?,
-        "mknod" => _ = fs.mknod(USER, dir, b"new", NewNode { kind: FileKind::Fifo, mode: 0o644, rdev: 0 }, p).await?,
-        "mkdir" => _ = fs.mkdir(USER, dir, b"new", 0o755, p).await?,
-        "symlink" => _ = fs.symlink(USER, dir, b"new", b"file", p).await?,
-        "link" => _ = fs.link(file, dir, b"new", p).await?,
-        "rename" => fs.rename((dir, b"file"), (dir, b"new"), RenameHow::Replace, p).await?,
-        "exchange" => fs.rename((dir, b"file"), (dir, b"dir"), RenameHow::Exchange, p).await?,
-        "unlink" => fs.unlink(dir, b"file", p).await?,
-        "rmdir" => fs.rmdir(dir, b"dir", p).await?,
-        "chmod" => _ = fs.setattr(file, SetAttr { mode: Some(0o666), ..unset }, p).await?,
-        "utimens" => _ = fs.setattr(file, SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..unset }, p).await?,
-        "truncate" => _ = fs.setattr(file, SetAttr { size: Some(0), ..unset }, p).await?,
-        "setxattr" => fs.setxattr(file, b"user.x", b"new", XattrHow::Set, p).await?,
-        "removexattr" => fs.removexattr(file, b"user.x", p).await?,
-        "setfacl" => fs.set_acl(file, AclKind::Access, ACL, |_| true, p).await?,
-        "fallocate" => fs.fallocate(handle, 0, 3, FallocateHow::Clear, p).await?,
-        "copy" => _ = fs.copy_range((handle, 0), (handle, 8), 3, p).await?,
+        "write" => _ = fs.files().write(handle, 0, b"new", p).await?,
+        "create" => _ = fs.files().create(USER, dir, b"new", 0o644, CreateHow::default(), p).await?,
+        "mknod" => {
+            _ = fs.names().mknod(USER, dir, b"new", NewNode { kind: FileKind::Fifo, mode: 0o644, rdev: 0 }, p).await?
+        }
+        "mkdir" => _ = fs.names().mkdir(USER, dir, b"new", 0o755, p).await?,
+        "symlink" => _ = fs.names().symlink(USER, dir, b"new", b"file", p).await?,
+        "link" => _ = fs.names().link(file, dir, b"new", p).await?,
+        "rename" => fs.names().rename((dir, b"file"), (dir, b"new"), RenameHow::Replace, p).await?,
+        "exchange" => fs.names().rename((dir, b"file"), (dir, b"dir"), RenameHow::Exchange, p).await?,
+        "unlink" => fs.names().unlink(dir, b"file", p).await?,
+        "rmdir" => fs.names().rmdir(dir, b"dir", p).await?,
+        "chmod" => _ = fs.attributes().setattr(file, SetAttr { mode: Some(0o666), ..unset }, p).await?,
+        "utimens" => {
+            _ = fs.attributes().setattr(file, SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..unset }, p).await?
+        }
+        "truncate" => _ = fs.attributes().setattr(file, SetAttr { size: Some(0), ..unset }, p).await?,
+        "setxattr" => fs.attributes().setxattr(file, b"user.x", b"new", XattrHow::Set, p).await?,
+        "removexattr" => fs.attributes().removexattr(file, b"user.x", p).await?,
+        "setfacl" => fs.attributes().set_acl(file, AclKind::Access, ACL, |_| true, p).await?,
+        "fallocate" => fs.files().fallocate(handle, 0, 3, FallocateHow::Clear, p).await?,
+        "copy" => _ = fs.files().copy_range((handle, 0), (handle, 8), 3, p).await?,
         _ => unreachable!("{call} is not a call"),
     }
     // An accepted write must arrive even if the close fails.
     *result.lock().unwrap() = CallResult::Success;
-    fs.flush(handle, p).await
+    fs.files().flush(handle, p).await
 }
 
 async fn states(mount: &Mount) -> Vec<String> {
@@ -441,18 +460,18 @@ async fn states(mount: &Mount) -> Vec<String> {
 /// Describes everything that the calls can change in a directory.
 async fn state(fs: &Fs, name: &str) -> String {
     let (p, mut words) = (&wait_limit(), Vec::new());
-    let dir = fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists").ino;
+    let dir = fs.names().lookup(ROOT, name.as_bytes(), p).await.expect("exists").ino;
     for name in ["dir", "file", "new"] {
-        let stat = match fs.lookup(dir, name.as_bytes(), p).await {
+        let stat = match fs.names().lookup(dir, name.as_bytes(), p).await {
             Err(error) if error.is(proto::message::Refusal::NotFound) => continue,
             stat => stat.expect("looks up"),
         };
         words.push(format!("{name}={:?}", stat.kind));
         if stat.kind == FileKind::File {
-            let handle = fs.open(stat.ino, false, p).await.expect("opens").handle;
-            let content = fs.read(handle, 0, 100, p).await.expect("reads");
-            fs.release(handle).expect("closes");
-            let xattr = fs.getxattr(stat.ino, b"user.x", p).await.ok();
+            let handle = fs.files().open(stat.ino, false, p).await.expect("opens").handle;
+            let content = fs.files().read(handle, 0, 100, p).await.expect("reads");
+            fs.files().release(handle).expect("closes");
+            let xattr = fs.attributes().getxattr(stat.ino, b"user.x", p).await.ok();
             words.push(format!("{:o} {} {content:?} {xattr:?} {}", stat.mode, stat.size, stat.mtime == LONG_AGO));
         }
     }

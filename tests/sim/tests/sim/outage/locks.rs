@@ -10,11 +10,11 @@ const CALL: LockCall = LockCall { owner: 1, kind: Some(LockKind::Process), pid: 
 
 impl File<'_> {
     async fn lock(&self, wait: bool) -> Result<(), FsError> {
-        self.mount.fs.lock(self.handle, CALL, LockMode::Exclusive, wait, &wait_limit()).await
+        self.mount.fs.files().lock(self.handle, CALL, LockMode::Exclusive, wait, &wait_limit()).await
     }
 
     async fn unlock(&self) {
-        self.mount.fs.unlock(self.handle, CALL, &wait_limit()).await.expect("unlocks");
+        self.mount.fs.files().unlock(self.handle, CALL, &wait_limit()).await.expect("unlocks");
     }
 
     async fn is_locked_elsewhere(&self) -> bool {
@@ -25,7 +25,7 @@ impl File<'_> {
 async fn locked<'a>(mount: &'a Mount, name: &str) -> File<'a> {
     let file = File::create(mount, ROOT, name).await;
     file.lock(false).await.expect("locks");
-    mount.fs.sync_all(LONG_OUTAGE).await.expect("the server has the lock");
+    mount.fs.flusher().sync_all(LONG_OUTAGE).await.expect("the server has the lock");
     file
 }
 
@@ -37,17 +37,17 @@ fn conflicts(script: &Script) -> usize {
 fn locks_unlinked_files_and_unsent_writes_survive_repeated_sleep() {
     with_laptop(async |script, laptop| {
         let scratch = File::create(&laptop, ROOT, "scratch").await;
-        laptop.fs.unlink(ROOT, b"scratch", &wait_limit()).await.expect("unlinks");
+        laptop.fs.names().unlink(ROOT, b"scratch", &wait_limit()).await.expect("unlinks");
         let file = locked(&laptop, "file").await;
         for text in ["one", "two"] {
-            let session = laptop.fs.client().session();
+            let session = laptop.fs.client().requests().session();
             file.write(text).await.expect("writes");
             scratch.write(text).await.expect("writes");
             laptop.suspend(LONG_OUTAGE).await;
             assert_eq!(file.read().await.expect("the lock holds"), text);
             assert_eq!(scratch.read().await.expect("the file exists"), text);
             scratch.save("new").await.expect("the file exists");
-            assert_ne!(laptop.fs.client().session(), session);
+            assert_ne!(laptop.fs.client().requests().session(), session);
         }
         let desktop = script.mount(1, |_| ()).await;
         let theirs = File::open(&desktop, "file").await;
@@ -103,16 +103,14 @@ fn lock_calls_that_never_reached_the_server_count_after_sleep() {
 }
 
 #[test]
-fn locks_are_lost_after_the_limit_and_on_a_version_1_server() {
-    for (version, time) in [(MACHINE_VERSION, 2 * LONG_OUTAGE), (1, LONG_OUTAGE)] {
-        Script::run(version, async |script| {
-            let laptop = script.mount(0, |_| ()).await;
-            let file = locked(&laptop, "file").await;
-            laptop.suspend(time).await;
-            assert!(matches!(file.read().await, Err(FsError::LockLost)));
-            File::open(&laptop, "file").await.lock(false).await.expect("locks again");
-        });
-    }
+fn locks_are_lost_after_the_limit() {
+    Script::run(async |script| {
+        let laptop = script.mount(0, |_| ()).await;
+        let file = locked(&laptop, "file").await;
+        laptop.suspend(2 * LONG_OUTAGE).await;
+        assert!(matches!(file.read().await, Err(FsError::LockLost)));
+        File::open(&laptop, "file").await.lock(false).await.expect("locks again");
+    });
 }
 
 /// The checker verifies mutual exclusion while a rival comes before, around or after the reclaim.
@@ -131,8 +129,9 @@ fn counting_under_a_lock_stays_exact_when_the_holder_sleeps() {
 #[test]
 fn a_wal_database_passes_to_another_mount_only_with_its_whole_log() {
     let call = LockCall { range: LockRange { start: 128, end: 128 }, ..CALL };
-    let connect =
-        async |file: &File<'_>| file.mount.fs.lock(file.handle, call, LockMode::Shared, false, &wait_limit()).await;
+    let connect = async |file: &File<'_>| {
+        file.mount.fs.files().lock(file.handle, call, LockMode::Shared, false, &wait_limit()).await
+    };
     with_laptop(async |script, laptop| {
         let desktop = script.mount(1, |_| ()).await;
         connect(&File::create(&laptop, ROOT, "plain").await).await.expect("locks");
@@ -156,7 +155,8 @@ fn a_lock_that_was_reported_free_is_not_reclaimed() {
         tokio::join!(biased; laptop.suspend(LONG_OUTAGE), async {
             sleep(Duration::from_secs(65)).await;
             let theirs = File::open(&desktop, "file").await;
-            assert!(matches!(desktop.fs.test_lock(theirs.handle, CALL, LockMode::Shared, &wait_limit()).await, Ok(None)));
+            let holder = desktop.fs.files().test_lock(theirs.handle, CALL, LockMode::Shared, &wait_limit()).await;
+            assert!(matches!(holder, Ok(None)));
         });
         assert!(matches!(file.read().await, Err(FsError::LockLost)));
     });

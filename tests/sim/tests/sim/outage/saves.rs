@@ -102,7 +102,7 @@ fn an_outage_at_any_step_of_a_save_leaves_the_old_or_the_new_content() {
 
 impl Scenario {
     fn run_all(self, quota: Quota) -> Vec<(String, &'static [Step], Outcome)> {
-        Script::run(MACHINE_VERSION, async |script| {
+        Script::run(async |script| {
             let user = UserName::new(&script.mount(2, |_| ()).await.fs.client().status().user).expect("a name");
             script.admin().await.user_quota(&user, |_| quota).await.expect("sets");
             let mounts = [self.mount(script, 0, ROUND_TRIP).await, self.mount(script, 1, Duration::ZERO).await];
@@ -124,9 +124,15 @@ impl Scenario {
         let mut mount = script.mount_at(number, distance, |_| ()).await;
         if self.in_share {
             let home = mount.fs.client();
-            let share = match home.shares().await.expect("lists").pop() {
+            let share = match home.account().shares().await.expect("lists").pop() {
                 Some(share) => share.namespace,
-                None => home.create_share(&Name::new(b"team").unwrap(), home.root()).await.expect("shares").namespace,
+                None => {
+                    home.account()
+                        .create_share(&Name::new(b"team").unwrap(), home.root())
+                        .await
+                        .expect("shares")
+                        .namespace
+                }
             };
             let journal = JournalConfig { dir: script.journal_dir(10 + number), max_bytes: 16 << 20, leaves_bytes: 0 };
             mount.enter_share(share, Some(journal)).await;
@@ -142,8 +148,8 @@ impl Scenario {
         (cut_step, cut): (usize, Cut),
     ) -> Outcome {
         let fs = &laptop.fs;
-        let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, &wait_limit()).await.expect("creates").ino;
-        fs.release(File::create(laptop, dir, "file").await.handle).expect("closes");
+        let dir = fs.names().mkdir(USER, ROOT, name.as_bytes(), 0o755, &wait_limit()).await.expect("creates").ino;
+        fs.files().release(File::create(laptop, dir, "file").await.handle).expect("closes");
         let source = File::create(laptop, dir, "source").await;
         source.save("new").await.expect("writes");
         if !self.is_delegated {
@@ -183,16 +189,20 @@ impl Scenario {
                 break;
             }
         }
-        program.handle.into_iter().chain([source.handle]).for_each(|handle| fs.release(handle).expect("closes"));
+        program
+            .handle
+            .into_iter()
+            .chain([source.handle])
+            .for_each(|handle| fs.files().release(handle).expect("closes"));
         tokio::time::sleep_until(end).await;
         if self.stops_server {
             script.recover().await;
         }
-        fs.wait_for_replies(&wait_limit()).await.expect("no accepted write fails");
+        fs.flusher().wait_for_replies(&wait_limit()).await.expect("no accepted write fails");
 
         let content = content(&desktop.fs, dir).await;
-        let mut reports = fs.losses().take_unreported();
-        reports.extend(fs.client().failed_calls().into_iter().filter(|line| line.contains(name)));
+        let mut reports = fs.flusher().losses().take_unreported();
+        reports.extend(fs.client().requests().failed_calls().into_iter().filter(|line| line.contains(name)));
         Outcome { results, content, reports }
     }
 
@@ -223,37 +233,43 @@ impl Program<'_> {
     async fn perform(&mut self, step: Step) -> Result<(), FsError> {
         let Program { fs, dir, handle, .. } = *self;
         let p = &WaitLimit::within(TIMEOUT);
-        let ino = |name: &str| fs.last_known(dir, name.as_bytes()).expect("was looked up").ino;
+        let ino = |name: &str| fs.cached().last_known(dir, name.as_bytes()).expect("was looked up").ino;
         let open = || handle.expect("is open");
         match step {
-            Open | OpenToAppend => self.handle = Some(fs.open(ino("file"), step == OpenToAppend, p).await?.handle),
-            TruncateOnOpen => _ = fs.truncate_on_open(ino("file"), SetAttr::default(), p).await?,
-            Ftruncate => _ = fs.setattr(ino("file"), SetAttr { size: Some(0), ..SetAttr::default() }, p).await?,
-            Unlink => fs.unlink(dir, b"file", p).await?,
+            Open | OpenToAppend => {
+                self.handle = Some(fs.files().open(ino("file"), step == OpenToAppend, p).await?.handle)
+            }
+            TruncateOnOpen => _ = fs.attributes().truncate_on_open(ino("file"), SetAttr::default(), p).await?,
+            Ftruncate => {
+                _ = fs.attributes().setattr(ino("file"), SetAttr { size: Some(0), ..SetAttr::default() }, p).await?
+            }
+            Unlink => fs.names().unlink(dir, b"file", p).await?,
             Create(name) => {
                 // The kernel looks the name up first.
-                if let Err(error) = fs.lookup(dir, name.as_bytes(), p).await
+                if let Err(error) = fs.names().lookup(dir, name.as_bytes(), p).await
                     && !error.is(Refusal::NotFound)
                 {
                     return Err(error);
                 }
                 self.handle =
-                    Some(fs.create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await?.1.handle)
+                    Some(fs.files().create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await?.1.handle)
             }
-            Rename(from, to) => fs.rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, p).await?,
-            Fallocate => fs.fallocate(open(), 0, 3, FallocateHow::Extend, p).await?,
-            SetXattr => fs.setxattr(ino("temp"), b"user.origin", b"web", XattrHow::Set, p).await?,
+            Rename(from, to) => {
+                fs.names().rename((dir, from.as_bytes()), (dir, to.as_bytes()), RenameHow::Replace, p).await?
+            }
+            Fallocate => fs.files().fallocate(open(), 0, 3, FallocateHow::Extend, p).await?,
+            SetXattr => fs.attributes().setxattr(ino("temp"), b"user.origin", b"web", XattrHow::Set, p).await?,
             Write(text) | BufferedWrite(text) => {
-                self.offset += u64::from(fs.write(open(), self.offset, text.as_bytes(), p).await?)
+                self.offset += u64::from(fs.files().write(open(), self.offset, text.as_bytes(), p).await?)
             }
-            Copy => _ = fs.copy_range((self.source, 0), (open(), 0), 1 << 30, p).await?,
+            Copy => _ = fs.files().copy_range((self.source, 0), (open(), 0), 1 << 30, p).await?,
             Close => {
-                fs.flush(open(), p).await?;
-                fs.release(open())?;
+                fs.files().flush(open(), p).await?;
+                fs.files().release(open())?;
                 self.handle = None;
             }
         }
-        self.handle.inspect(|handle| fs.note_access_mode(*handle, libc::O_WRONLY));
+        self.handle.inspect(|handle| fs.files().note_access_mode(*handle, libc::O_WRONLY));
         Ok(())
     }
 }
@@ -261,9 +277,9 @@ impl Program<'_> {
 /// `None` if the file does not exist.
 async fn content(fs: &Fs, dir: u64) -> Option<Bytes> {
     let p = &wait_limit();
-    let ino = fs.lookup(dir, b"file", p).await.ok()?.ino;
-    let handle = fs.open(ino, false, p).await.expect("opens").handle;
-    let content = fs.read(handle, 0, 100, p).await.expect("reads");
-    fs.release(handle).expect("closes");
+    let ino = fs.names().lookup(dir, b"file", p).await.ok()?.ino;
+    let handle = fs.files().open(ino, false, p).await.expect("opens").handle;
+    let content = fs.files().read(handle, 0, 100, p).await.expect("reads");
+    fs.files().release(handle).expect("closes");
     Some(content)
 }

@@ -55,7 +55,7 @@ impl Memory {
     fn unmount(&mut self) -> Result<()> {
         command::run(Command::new("umount").arg(&self.mount), UNMOUNT_BOUND)?.done()?;
         let session = self.session.take().context("it is mounted")?;
-        Ok(mount::fuse::unless_gone(session.join())?)
+        Ok(kfs_daemon::fuse::unless_gone(session.join())?)
     }
 }
 

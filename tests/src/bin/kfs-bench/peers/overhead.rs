@@ -22,7 +22,7 @@ use harness::kafka::Kafka;
 use harness::programs::Programs;
 use harness::tree::Random;
 use harness::{Process, Scratch, run, sh};
-use proto::log::kafka::{KafkaLog, KafkaSettings};
+use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -20,12 +20,12 @@ fn names_outlive_the_changes_of_both_mounts() {
             read(laptop, name).await;
         }
         create(colleague, "theirs").await;
-        colleague.fs.unlink(ROOT, b"0", p).await.expect("removes");
+        colleague.fs.names().unlink(ROOT, b"0", p).await.expect("removes");
         read(laptop, "theirs").await;
-        fs.lookup(ROOT, b"0", p).await.expect_err("is removed");
+        fs.names().lookup(ROOT, b"0", p).await.expect_err("is removed");
         sleep(LONG_OUTAGE).await;
         create(laptop, "mine").await;
-        fs.rename((ROOT, b"1"), (ROOT, b"moved"), RenameHow::Replace, p).await.expect("renames");
+        fs.names().rename((ROOT, b"1"), (ROOT, b"moved"), RenameHow::Replace, p).await.expect("renames");
         expected.retain(|name| name != "0" && name != "1");
         expected.extend(["theirs", "mine", "moved"].map(String::from));
 
@@ -43,13 +43,13 @@ fn an_extent_map_outlives_a_new_lease_and_own_writes() {
         let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
         let original = File::create(colleague, ROOT, "file").await;
         for number in 1..MANY {
-            colleague.fs.write(original.handle, 16 * number, b"extent", p).await.expect("writes");
+            colleague.fs.files().write(original.handle, 16 * number, b"extent", p).await.expect("writes");
         }
         original.save("old").await.expect("writes");
         let mut expected = read(laptop, "file").await.to_vec();
         sleep(LONG_OUTAGE).await;
-        let ino = fs.lookup(ROOT, b"file", p).await.expect("exists").ino;
-        let log = File { mount: laptop, handle: fs.open(ino, true, p).await.expect("opens").handle };
+        let ino = fs.names().lookup(ROOT, b"file", p).await.expect("exists").ino;
+        let log = File { mount: laptop, handle: fs.files().open(ino, true, p).await.expect("opens").handle };
         log.save("appended").await.expect("appends");
         expected.extend(b"appended");
         let held = File::open(laptop, "file").await;
@@ -75,7 +75,7 @@ fn an_extent_map_outlives_a_recall_between_own_writes() {
             let file = File::create(laptop, ROOT, &name).await;
             let write = async {
                 for number in 1..=6 {
-                    fs.write(file.handle, number * block.len() as u64, &block, p).await.expect("writes");
+                    fs.files().write(file.handle, number * block.len() as u64, &block, p).await.expect("writes");
                     sleep(Duration::from_millis(2)).await;
                 }
             };
@@ -87,10 +87,10 @@ fn an_extent_map_outlives_a_recall_between_own_writes() {
             sleep(Duration::from_secs(10)).await;
             go_offline(laptop).await;
             // Reading a hole needs only the map.
-            let hole = fs.read(file.handle, 100, 2, &short()).await;
+            let hole = fs.files().read(file.handle, 100, 2, &short()).await;
             assert_eq!(hole.ok().as_deref(), Some(&[0, 0][..]), "with a recall after {delay_ms} ms");
             sleep(2 * LONG_OUTAGE).await;
-            fs.release(file.handle).expect("closes");
+            fs.files().release(file.handle).expect("closes");
         }
     });
 }
@@ -99,23 +99,25 @@ fn an_extent_map_outlives_a_recall_between_own_writes() {
 fn extended_attributes_outlive_moves_and_changes() {
     with_colleague(async |laptop, colleague| {
         let (fs, p) = (&laptop.fs, &WaitLimit::for_ever());
-        let set = async |fs: &Fs, ino, name: &[u8]| fs.setxattr(ino, name, b"1", XattrHow::Set, p).await.expect("sets");
-        let dir = colleague.fs.mkdir(USER, ROOT, b"dir", 0o755, p).await.expect("creates").ino;
+        let set = async |fs: &Fs, ino, name: &[u8]| {
+            fs.attributes().setxattr(ino, name, b"1", XattrHow::Set, p).await.expect("sets")
+        };
+        let dir = colleague.fs.names().mkdir(USER, ROOT, b"dir", 0o755, p).await.expect("creates").ino;
         let (moved, edited) = (create(colleague, "moved").await, create(colleague, "edited").await);
         let plain = create(colleague, "plain").await;
         for ino in [moved, edited] {
             set(&colleague.fs, ino, b"user.a").await;
-            fs.listxattr(ino, false, p).await.expect("lists");
+            fs.attributes().listxattr(ino, false, p).await.expect("lists");
         }
         names(fs).await;
         set(&colleague.fs, plain, b"user.a").await;
         names(fs).await;
         set(fs, edited, b"user.b").await;
-        fs.rename((ROOT, b"moved"), (dir, b"moved"), RenameHow::Replace, p).await.expect("renames");
+        fs.names().rename((ROOT, b"moved"), (dir, b"moved"), RenameHow::Replace, p).await.expect("renames");
 
         go_offline(laptop).await;
         for (ino, expected) in [(moved, "user.a\0"), (edited, "user.a\0user.b\0"), (plain, "")] {
-            assert_eq!(fs.listxattr(ino, false, &short()).await.expect("lists"), expected.as_bytes());
+            assert_eq!(fs.attributes().listxattr(ino, false, &short()).await.expect("lists"), expected.as_bytes());
         }
     });
 }
@@ -131,20 +133,19 @@ fn a_refused_change_leaves_its_directory_readable() {
         sleep(Duration::from_secs(1)).await;
         names(&laptop.fs).await;
         laptop.disconnect(LONG_OUTAGE);
-        laptop.fs.mkdir(USER, ROOT, b"taken", 0o755, &short()).await.expect("completes locally");
+        laptop.fs.names().mkdir(USER, ROOT, b"taken", 0o755, &short()).await.expect("completes locally");
         sleep(Duration::from_secs(15)).await;
         let theirs = create(colleague, "taken").await;
         sleep(2 * LONG_OUTAGE).await;
 
         go_offline(laptop).await;
         assert_eq!(Vec::from_iter(names(&laptop.fs).await), ["a", "b", "taken"]);
-        assert_eq!(laptop.fs.lookup(ROOT, b"taken", &short()).await.expect("exists").ino, theirs);
+        assert_eq!(laptop.fs.names().lookup(ROOT, b"taken", &short()).await.expect("exists").ino, theirs);
     });
 }
 
 fn with_colleague(test: impl AsyncFnOnce(&Mount, &Mount)) {
-    with_laptop(async |script, laptop| {
-        laptop.fs.enable_offline_reads();
+    with_offline_reads(async |script, laptop| {
         test(&laptop, &script.mount(1, |_| ()).await).await;
     });
 }
@@ -157,25 +158,27 @@ async fn go_offline(mount: &Mount) {
 
 async fn create(mount: &Mount, name: &str) -> u64 {
     let (fs, p) = (&mount.fs, &wait_limit());
-    let (stat, opened) = fs.create(USER, ROOT, name.as_bytes(), 0o644, CreateHow::default(), p).await.expect("creates");
+    let (stat, opened) =
+        fs.files().create(USER, ROOT, name.as_bytes(), 0o644, CreateHow::default(), p).await.expect("creates");
     File { mount, handle: opened.handle }.save("old").await.expect("writes");
-    fs.release(opened.handle).expect("closes");
+    fs.files().release(opened.handle).expect("closes");
     stat.ino
 }
 
 /// Gives up long before an outage ends.
 async fn read(Mount { fs, .. }: &Mount, name: &str) -> Bytes {
-    let ino = fs.lookup(ROOT, name.as_bytes(), &short()).await.expect("exists").ino;
-    let handle = fs.open(ino, false, &short()).await.expect("opens").handle;
-    let data = fs.read(handle, 0, 1 << 20, &short()).await.expect("reads");
-    fs.release(handle).expect("closes");
+    let ino = fs.names().lookup(ROOT, name.as_bytes(), &short()).await.expect("exists").ino;
+    let handle = fs.files().open(ino, false, &short()).await.expect("opens").handle;
+    let data = fs.files().read(handle, 0, 1 << 20, &short()).await.expect("reads");
+    fs.files().release(handle).expect("closes");
     data
 }
 
 /// The files in the root.
 async fn names(fs: &Fs) -> BTreeSet<String> {
-    let (handle, mut names, mut offset) = (fs.opendir(ROOT), BTreeSet::new(), 2);
-    while let entries @ [.., last] = &fs.readdir(handle, offset, true, &short()).await.expect("lists")[..] {
+    let (handle, mut names, mut offset) = (fs.directories().opendir(ROOT), BTreeSet::new(), 2);
+    while let entries @ [.., last] = &fs.directories().readdir(handle, offset, true, &short()).await.expect("lists")[..]
+    {
         offset = last.offset;
         names.extend(
             entries
@@ -184,6 +187,6 @@ async fn names(fs: &Fs) -> BTreeSet<String> {
                 .map(|entry| String::from_utf8_lossy(&entry.name).into_owned()),
         );
     }
-    fs.releasedir(handle).expect("closes");
+    fs.directories().releasedir(handle).expect("closes");
     names
 }
