@@ -45,7 +45,7 @@ services:
   mount:
     image: localhost/kfs
     profiles: [mount]
-    command: kfs-mount -f -o allow_other,share_dirs,idmap=user /mnt/files
+    command: kfs-mount -f -o allow_other,idmap=user /mnt/files
     depends_on: [server]
     restart: unless-stopped
     # Unmounting waits up to twice 60 s for unsent changes.
