@@ -9,3 +9,4 @@ mod share_history;
 mod shared_dir;
 pub mod shares;
 mod team;
+mod transferred;

@@ -257,12 +257,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
     for share in &shares {
         let Some(role) = share.role else { continue };
         let folder = folders.remove(&share.namespace).flatten();
-        if folder.is_none()
-            && role == Role::Owner
-            && is_own(share, home.root)
-            && share.transferred_to.is_none()
-            && share.keeps_folder()
-        {
+        if folder.is_none() && is_own(share) && share.transferred_to.is_none() && share.keeps_folder() {
             problems.insert(format!(
                 "{} has members, but no folder in your home; to give it one, run `kfs share --adopt DIR --name {}`",
                 path_of(share),

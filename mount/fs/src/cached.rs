@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 4096;
 /// The most directories that a path can have.
 pub const MAX_PATH_DIRS: usize = 2048;
 
-/// What the mount knows without asking the server.
+/// The metadata that the mount has without asking the server.
 pub struct CachedView {
     context: Arc<Context>,
     kernel: Arc<KernelCache>,

@@ -58,7 +58,7 @@ impl Folders {
 
     /// Whether the home may have a folder, now or in its past.
     pub fn may_exist(&self) -> bool {
-        self.volumes.shares().iter().any(|share| is_own(share, self.volumes.home().root()))
+        self.volumes.shares().iter().any(is_own)
     }
 
     /// The directory to show for a symlink. This opens no share, so the kernel must not cache the attributes.

@@ -13,7 +13,7 @@ use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{is_own, is_visible, share_path};
 use kfs_engines::remote::session::Session;
 use kfs_fs::error::FsError;
-use kfs_fs::{Fs, FsConfig, Kernel, Owners, ROOT, Unsent};
+use kfs_fs::{Fs, FsConfig, Kernel, KernelInvalidation, Owners, ROOT, Unsent};
 use proto::message::{Folder, ShareInfo};
 use proto::{Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
@@ -198,7 +198,7 @@ impl Volumes {
                 .shares()
                 .await
                 .inspect_err(|error| tracing::debug!("cannot list shares: {error}"));
-            shares.map(|shares| *lock(&self.shares) = shares.into()).is_ok()
+            shares.map(|shares| self.set_shares(shares)).is_ok()
         };
         let is_loaded = !self.home().health().is_offline() && timeout(REFRESH_TIMEOUT, load).await == Ok(true);
         self.is_outdated.store(!is_loaded, Ordering::Relaxed);
@@ -207,7 +207,7 @@ impl Volumes {
 
     /// Whether the server has yet to learn where the user's folder for this share is.
     pub fn is_unregistered(&self, share: &ShareInfo) -> bool {
-        share.folder == Folder::Unknown && is_own(share, self.home().root())
+        share.folder == Folder::Unknown && is_own(share)
     }
 
     /// Registers the folders of the shares that 0.1 has made, or waits for the attempt that is running.
@@ -387,6 +387,17 @@ impl Volumes {
             (Err(_), _) => client.close().await,
         }
         opened
+    }
+
+    /// Also expires the kernel's entry for a link that a transfer has turned from a folder into a symlink, or back.
+    fn set_shares(&self, shares: Vec<ShareInfo>) {
+        let earlier = std::mem::replace(&mut *lock(&self.shares), shares.into());
+        let has_new_role = |old: &&ShareInfo| self.share(old.namespace).is_some_and(|new| new.role != old.role);
+        let place = |link| Some((self.root.cached().last_parent(link)?, self.root.client().names().get(link)?.1));
+        let names = Vec::from_iter(earlier.iter().filter(has_new_role).filter_map(|old| place(old.folder.link()?)));
+        if let Some(kernel) = self.kernel.get().filter(|_| !names.is_empty()) {
+            kernel.forget(KernelInvalidation { inodes: Vec::new(), names }, Box::new(|| ()));
+        }
     }
 
     fn has_unregistered(&self) -> bool {

@@ -174,7 +174,7 @@ fn a_folder_with_members_moves_only_within_the_home() {
         share_club(cluster, dir, Role::Writer).await?;
         let mount = Mount::of(cluster, User::Alice, "/").await?;
         let documents = mount.find("Documents").await?;
-        let team = mount.find("Documents/team").await?;
+        let team = mount.find(".kfs-shared/alice/team").await?;
         let rename = async |from_dir: u64, name: &str, to_dir: u64| {
             let places = [(from_dir, name.as_bytes()), (to_dir, &b"moved"[..])];
             let fs = mount.router.for_rename(from_dir, to_dir).unwrap();

@@ -160,6 +160,8 @@ impl Namespaces {
         }
         let is_followed = has_local_dir || self.links.root_behind(link.ino).is_some();
         let share = match find_share(&self.listed, is_target) {
+            // A share that the user has given away keeps syncing, also through a link that has been made again.
+            Some(share) if !is_own(&share) && self.entrances.contains_key(&share.namespace) => share,
             Some(share) if is_followed || is_folder(link, target, &share, false) => share,
             None if is_followed || link.folder_of().is_some() => return Ok(Entrance::Closed(LOST)),
             _ => return Ok(Entrance::Symlink),
@@ -205,7 +207,7 @@ impl Namespaces {
         if let Some(other) = search::path_in(self, root, self.links.link_to(Ino::root(id))).await? {
             let other = join(&self.remote_root, other.as_path().as_os_str());
             uploader.rename(tree.parent(&other).await?, place, Overwrite::Never).await?;
-        } else if is_own(share, root) && share.folder.link().is_none() {
+        } else if is_own(share) && share.folder.link().is_none() {
             folders::create(tree, &join(&self.remote_root, path.as_path().as_os_str()), share).await?;
         } else {
             uploader.create(place, FileKind::Symlink, 0o777, Some(&link_target(share))).await?;

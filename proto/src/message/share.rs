@@ -124,7 +124,7 @@ impl ShareInfo {
 
     /// Whether the user's folder for this share cannot be removed or replaced, because that would leave members behind.
     pub fn keeps_folder(&self) -> bool {
-        self.role.is_some() && !self.members.is_empty()
+        self.role == Some(Role::Owner) && !self.members.is_empty()
     }
 
     /// A share without members, as a user without a role sees it.

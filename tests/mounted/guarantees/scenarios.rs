@@ -50,7 +50,7 @@ fn sharing_never_ends_silently(cell: &Cell) {
     assert_eq!(cell.sh("kfs shares 2>&1 >/dev/null"), "");
 }
 
-/// In a home, the bad entry is a shared folder that the user has handed over and is locked out of. In a share, it is
+/// In a home, the bad entry is a shared folder that the user has received and is locked out of. In a share, it is
 /// an unreadable source, or for an interface that uploads no trees, a locked share beside one that opens.
 fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
     cell.sh("mkdir -p src/{a,z}; echo a >src/a/file; echo z >src/z/file");
@@ -70,10 +70,9 @@ fn a_bad_entry_does_not_stop_a_tree(cell: &Cell) {
         }
         return;
     }
-    cell.sh(
-        "mkdir src/bad; kfs put -rT src /work; kfs share /work/bad $MEMBER; kfs share /work/bad --transfer $MEMBER",
-    );
-    reset_password(&cell.owner).finish().unwrap();
+    cell.sh("ln -s .kfs-shared/$MEMBER/bad src/bad; kfs put -rT src /work; member mkdir /bad
+        member share /bad $KFS_USER; member share /bad --transfer $KFS_USER; kfs share --primary /work/bad");
+    reset_password(&cell.owner).arg("--no-shares").finish().unwrap();
     cell.adapter().fetch(cell, "work", "copy").failed_with("bad");
     assert_eq!(cell.sh("cat copy/{a,z}/file"), "a\nz\n");
 }

@@ -66,7 +66,7 @@ struct Comparison {
     interface: Interface,
     plain: Twin,
     sharing: Twin,
-    /// What both twins had after the last operation.
+    /// The tree that both twins had after the last operation.
     tree: Tree,
     folders: Folders,
     /// The operations so far, for a failure's message.

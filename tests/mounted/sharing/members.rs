@@ -25,7 +25,7 @@ fn a_mirror_stays_out_of_shares_and_a_member_can_leave() {
     let body = r#"team=Shared/offerer/team; mkdir -p $T/source/own; test -d "$1/$team/sub"
         rsync -a --delete $T/source/ "$1/"; test "$(LC_ALL=C ls -A "$1" | xargs) $(ls "$1/$team")" = 'Shared own sub'
         fails 'not a share' kfs leave own; fails 'inside the share' kfs leave $team/sub
-        fails 'only offerer' kfs rekey $team
+        fails 'only offerer' kfs rekey $team; fails 'a share cannot be moved' kfs mv $team mine
         echo bye > $team/sub/note; kfs leave $team; kfs leave $team; test -z "$(kfs shares)"
         fails 'denied|No such' touch "$1/$team/late"; soon 'test ! -e Shared'"#;
     member.run(body, &[second.path()]);
@@ -144,12 +144,11 @@ fn a_reset_at_a_terminal_asks_before_it_renews_received_shares() {
 
 #[test]
 fn a_locked_share_fails_only_itself_and_is_not_opened_if_excluded() {
-    shared().user_add("lockowner").unwrap();
-    let member = User::new("lockedout");
-    let body =
-        "mkdir -p d/{a,team,z}; touch d/{a,z}/f; kfs share d/team lockowner; kfs share d/team --transfer lockowner";
-    member.run(body, &[]);
-    reset_password("lockedout").finish().unwrap();
+    let [giver, owner] = ["lockgiver", "lockedout"].map(User::new);
+    owner.run("mkdir -p d/{a,z}; touch d/{a,z}/f; ln -s .kfs-shared/lockgiver/team d/team; kfs flush .", &[]);
+    giver.run("mkdir team; kfs share team lockedout; kfs share team --transfer lockedout", &[]);
+    owner.run("login kfs share --primary /d/team", &[]);
+    reset_password("lockedout").arg("--no-shares").finish().unwrap();
     let body = r#"continues() { if kfs "$@" >out 2>log; then exit 1; fi; grep /d/team log; }
         continues find /d; grep /d/z/f out
         continues cp -r /d /copy; kfs stat /copy/{a,z}/f
@@ -157,7 +156,7 @@ fn a_locked_share_fails_only_itself_and_is_not_opened_if_excluded() {
         kfs get -r --exclude team/ /d got; kfs cp -rT /copy/a /d/a
         continues rm -r /d; test "$(kfs ls /d)" = team"#;
     let mut shell = shared().shell(body).env("KFS_USER", "lockedout");
-    shell.command.current_dir(member.state.path());
+    shell.command.current_dir(owner.state.path());
     shell.env("KFS_PASSWORD_FILE", shared().password_file("lockedout")).finish().unwrap();
 }
 

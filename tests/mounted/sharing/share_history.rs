@@ -97,8 +97,11 @@ fn a_restore_of_the_parent_publishes_no_earlier_file_and_spares_a_transferred_sh
         kfs share top/team parenttaker --rw
         fails 'nothing was restored' kfs restore top --at private; test ! -e top/team/secret
         kfs share top/team --transfer parenttaker; kfs snapshot create given; rm top/mine; touch top/team/later
-        kfs get -r --at given top $T/saved; test -e $T/saved/mine -a -d $T/saved/team
-        kfs restore top --at given --delete; soon 'test -e top/mine'; test -e top/team/later"#;
+        kfs get -r --at given top $T/saved; test -e $T/saved/mine -a -L $T/saved/team
+        test -L top/.kfs-history/given/team
+        kfs restore top --at given --delete; soon 'test -e top/mine'; test -e top/team/later
+        kfs restore top --at private --delete; soon 'test -e top/team/secret'
+        test "$(ls Shared/parentgiver/team)" = later"#;
     giver.run(body, &[]);
 }
 

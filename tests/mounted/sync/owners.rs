@@ -44,6 +44,27 @@ fn a_transfer_keeps_files_history_locks_and_paths() {
 }
 
 #[test]
+fn the_givers_folder_holds_a_deletion_and_a_new_one_gets_a_symlink() {
+    let [old, new] = ["sync-giver", "sync-taker"].map(|name| User::add(shared(), name));
+    old.sh("mkdir -p a/top/team; echo kept | tee a/{mine,top/team/plan}");
+    old.pair(&["a"]);
+    old.output("share /s/top/team sync-taker --rw");
+    old.sync(&["a"]);
+    old.output("share /s/top/team --transfer sync-taker");
+    old.sync(&["a"]);
+    old.pair(&["b"]);
+    old.sh("grep kept a/top/team/plan; test -L b/top/team; mv a/top away");
+    old.kfs("sync a --once").run().unwrap();
+    assert_eq!(old.status("a")["held_deletions"], 1);
+    assert_eq!(new.output("get /Shared/sync-giver/team/plan -"), "kept\n");
+
+    old.sh("mv away a/top");
+    new.output("share /Shared/sync-giver/team --transfer sync-giver");
+    old.sync(&["a", "b"]);
+    assert_eq!(old.sh("test ! -L b/top/team; cat {a,b}/top/team/plan"), "kept\nkept\n");
+}
+
+#[test]
 fn a_share_outlives_its_owner_until_the_administrator_deletes_it() {
     let [owner, member, heir] = ["founder", "colleague", "heir"].map(|name| User::add(shared(), name));
     owner.output("mkdir /team");

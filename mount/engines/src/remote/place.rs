@@ -46,9 +46,9 @@ pub fn may_link_to_share(attr: &Attr) -> bool {
     attr.kind == FileKind::Symlink && attr.size >= ALIAS.len() as u64 && !attr.ino.namespace().is_share()
 }
 
-/// Whether the user owns or created the share. The folder thus stays a directory for its creator after a transfer.
-pub fn is_own(share: &ShareInfo, home: Ino) -> bool {
-    is_visible(share) && (share.origin.namespace() == home.namespace() || share.role == Some(Role::Owner))
+/// Whether the share is complete, and the user owns it. Only then is a link its folder, which jobs enter unasked.
+pub fn is_own(share: &ShareInfo) -> bool {
+    share.is_committed && share.role == Some(Role::Owner)
 }
 
 /// Whether a symlink with this target is the share's folder, and so appears as its root directory.
@@ -57,9 +57,7 @@ pub fn is_own(share: &ShareInfo, home: Ino) -> bool {
 pub fn is_folder(link: &Attr, target: &[u8], share: &ShareInfo, is_past: bool) -> bool {
     // The attributes may be from before the registration.
     let is_registered = link.folder_of() == Some(share.namespace) || share.folder == Folder::At(link.ino);
-    (is_registered || is_past && link.mode == Folder::LINK_MODE)
-        && is_own(share, link.ino)
-        && link_target(share) == target
+    (is_registered || is_past && link.mode == Folder::LINK_MODE) && is_own(share) && link_target(share) == target
 }
 
 /// The permission bits, without the tag of [`Folder::LINK_MODE`].
@@ -104,7 +102,7 @@ pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Res
 /// The name at which a path may leave the home.
 pub(super) struct Exit {
     /// Counts that name too.
-    depth: usize,
+    pub depth: usize,
     /// The target of a link to a share. `None` for the virtual directory of all shares.
     target: Option<Bytes>,
 }

@@ -11,7 +11,7 @@ use std::ffi::{OsStr, OsString};
 /// The path of the share's folder in the user's home.
 pub async fn path(home: &Tree, share: &ShareInfo) -> Result<Option<OsString>, RemoteError> {
     let root = OsStr::new("/");
-    let Some(link) = share.folder.link() else { return Ok(None) };
+    let Some(link) = share.folder.link().filter(|_| is_own(share)) else { return Ok(None) };
     let Some(link) = home.linked_inode(root, link).await? else { return Ok(None) };
     path_of(home, root, link).await
 }
@@ -38,7 +38,7 @@ pub async fn choose(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
     ensure!(link.kind == FileKind::Symlink, no_link());
     ensure!(link.nlink == 1, "{} has another hard link; remove that name first", shown(path));
     let (target, shares) = (home.readlink(link.ino).await?, home.shares().await?);
-    let is_target = |share: &ShareInfo| is_own(share, home.root) && link_target(share) == target;
+    let is_target = |share: &ShareInfo| is_own(share) && link_target(share) == target;
     let share = shares.into_iter().find(is_target).with_context(no_link)?;
     home.set_folder(share.namespace, link.ino).await?;
     home.call(path, Op::Session(SessionOp::Sync)).await?;

@@ -21,6 +21,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 const ORIGINAL: &str = "/work/notes=old /work/team/plan=old /work/team/sub/draft=old";
+const ORIGINAL_IN_SHARE: &str = "/Shared/alice/crew/plan=old /Shared/alice/crew/sub/draft=old";
 
 #[test]
 fn walks_enter_a_folder_and_no_other_link() {
@@ -92,6 +93,36 @@ fn a_removal_or_mirror_empties_a_folder_with_members_and_fails() {
             members::revoke(home, path("/work/team"), user_name(User::Bob)).await?;
             remove().await?;
             assert_eq!(home.kind_at(path("/work/team")).await?, None);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn after_a_transfer_a_removal_or_mirror_of_the_parent_takes_only_the_link() {
+    for is_mirror in [false, true] {
+        with_folder(async |home, dir| {
+            // This client has seen the folder as a directory.
+            assert_eq!(files(home, "/work").await?, ORIGINAL);
+            members::transfer(home, path("/work/team"), &grant_to_bob(dir), &Silent).await?;
+            assert_eq!(files(home, "/work").await?, "/work/notes=old");
+            assert_eq!(read(home, "/work/team/plan").await?, "old");
+            if is_mirror {
+                std::fs::create_dir(dir.join("empty"))?;
+                let options = Options {
+                    recursive: true,
+                    delete: true,
+                    max_delete: Some(9),
+                    target: TargetMode::Exact,
+                    ..Options::default()
+                };
+                let source = [dir.join("empty").into()];
+                transfer::put(home, &Uploaders::default(), &source, path("/work"), options, &Silent).await?;
+            } else {
+                home.remove(path("/work"), true).await?;
+            }
+            assert_eq!(home.kind_at(path("/work/team")).await?, None);
+            assert_eq!(files(home, "/Shared/alice/crew").await?, ORIGINAL_IN_SHARE);
             Ok(())
         });
     }

@@ -143,7 +143,7 @@ pub async fn pin_share(share: &Client, at: &Moment, home_mark: Mark) -> Result<(
     Err(FsError::refused(Refusal::Stale))
 }
 
-/// What selects the same state in the user's shares, if `when` has selected `home_mark` in the home.
+/// The selector of the same state in the user's shares, if `when` has selected `home_mark` in the home.
 fn in_share(client: &Client, when: &When, home_mark: Mark) -> When {
     match when {
         When::Snapshot(name) => When::Snapshot(own_part(client, name)),

@@ -114,13 +114,13 @@ impl Checker {
         self.last.files(Place::Device(device))
     }
 
-    /// Alice can remove only the folder of a share that she has lost.
+    /// Alice can remove her link to Bob's share, but not the folder of her own.
     fn folders_are_kept(&self, now: &Moment) -> Verdict {
         for (path, entry) in &self.last.server.alice {
             let share = Ino(entry.ino).namespace();
-            let may_be_lost = now.was_read_only && files::is_named(path, TEAM);
+            let is_link = files::is_named(path, TEAM);
             let is_gone = now.server.alice.values().all(|it| it.ino != entry.ino);
-            if share.is_share() && Ino(entry.ino) == Ino::root(share) && is_gone && !may_be_lost {
+            if share.is_share() && Ino(entry.ino) == Ino::root(share) && is_gone && !is_link {
                 return Rule::Unshared.broken(format!("the folder {path} is gone, although it has members"));
             }
         }

@@ -1,6 +1,7 @@
 //! A machine with one synced folder, and the `kfs sync` process that runs on it.
 
 use super::cluster::Cluster;
+use super::files::TEAM;
 use super::kernel::{Kernel, mkdir};
 use super::link::{Gate, Link};
 use super::script::{Answer, Choice, DeviceSetup, User};
@@ -83,6 +84,10 @@ impl Device {
         let (root, kernel, node) = (self.root.clone(), Rc::clone(&self.kernel), Node::new());
         let stored = Pairing::load(&root)?;
         let init = stored.is_none().then(|| self.remote_dir.into());
+        // Bob owns `team`, so a new pairing follows Alice's link only from a directory at its path.
+        if stored.is_none() && self.remote_dir == User::Alice.remote_dir() && !root.join(TEAM).exists() {
+            mkdir(&root.join(TEAM))?;
+        }
         let key_file = self.key_file.clone();
         let options = Options {
             init,

@@ -88,7 +88,7 @@ impl Model {
         let mut destroyed = Vec::new();
         for (path, content) in contents(before) {
             let Some(version) = self.versions.get_mut(content) else { continue };
-            // On the server, a refused removal leaves files, and removing the link to a lost share leaves that alone.
+            // On the server, a refused removal leaves files, and removing the link to Bob's share leaves that alone.
             let is_unlinked = |dir: RelPath| !after.contains_key(&dir) && Ino(before[&dir].ino).namespace().is_share();
             let is_spared = after.get(path) == before.get(path) || share_above(path).is_some_and(is_unlinked);
             if path.is_within(target) && !(place == Place::Server && is_spared) {

@@ -61,7 +61,7 @@ pub(super) fn note_created(txn: &mut Transaction, attr: &mut Attr, new: &NewInod
     }
 }
 
-/// Refuses to remove or replace a folder with members. Clients also check that, for shares in other partitions.
+/// Keeps an owner from removing or replacing a folder with members. Clients check shares in other partitions.
 pub(super) fn check_removal(txn: &mut Transaction, attr: &Attr) -> Result<(), Refusal> {
     // A mount of 0.1.5 has told its program that this succeeded. A refusal would lose the changes that build on it.
     if txn.ctx.may_have_completed {
@@ -69,7 +69,7 @@ pub(super) fn check_removal(txn: &mut Transaction, attr: &Attr) -> Result<(), Re
     }
     let home = attr.ino.namespace();
     let Some(share) = registered(txn, attr).and_then(|share| txn.rows.share(share)) else { return Ok(()) };
-    let is_kept = share.members.iter().any(|member| share.owner_home == home || member.user.home == home);
+    let is_kept = share.owner_home == home && !share.members.is_empty();
     if is_kept { Err(Refusal::NotPermitted) } else { Ok(()) }
 }
 

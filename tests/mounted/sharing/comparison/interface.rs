@@ -18,7 +18,7 @@ pub enum Interface {
     Python,
 }
 
-/// What a successful operation has given its user.
+/// The output of a successful operation.
 pub struct Output {
     /// Sorted, because listings have no order.
     pub lines: Vec<String>,

@@ -12,7 +12,7 @@ use crate::remote::{Entry, Tree, names, pipeline};
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use proto::NamespaceId;
-use proto::message::{AttrChange, FileKind, Mark, Op, RenameHow, Role, ShareInfo, Upload, View};
+use proto::message::{AttrChange, FileKind, Mark, Op, RenameHow, ShareInfo, Upload, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
         let arrival = match moved {
             Some(current) if current == *path => continue,
             _ if !is_free(live, path).await => None,
-            None => is_vacant(share).then(|| Arrival::Create(Box::new(share.clone()))),
+            None => share.folder.link().is_none().then(|| Arrival::Create(Box::new(share.clone()))),
             Some(from) if mode == Mode::Exact && find(past, from.as_os_str()).await?.is_none() => {
                 now.remove(&from);
                 Some(Arrival::MoveFrom(from))
@@ -83,12 +83,6 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
     let (old, now, arrivals) = (&old, &now, &arrivals);
     let find_part = async |key: &PathBuf| {
         let path = key.as_os_str();
-        let is_given = |share: &ShareInfo| now.get(key) == Some(&share.namespace) && share.role != Some(Role::Owner);
-        // A folder that has to come back holds nothing that this could replace.
-        if shares.iter().any(is_given) && !arrivals.contains_key(key) {
-            target.reporter.notice(format!("skipped {}: another user owns it now; name it to restore it", shown(path)));
-            return Ok(None);
-        }
         let entry = match old.get(key) {
             Some(id) if mode == Mode::Keep => {
                 let share = home.in_share(*id, names(path)?.len()).await?;
@@ -118,11 +112,6 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
         tokio::time::sleep(CLOCK_TICK).await;
     }
     Ok(parts)
-}
-
-/// Whether a folder that was removed can come back.
-pub fn is_vacant(share: &ShareInfo) -> bool {
-    share.folder.link().is_none() && share.role.is_some_and(|role| role.can_write())
 }
 
 /// Creates the folder of a share that has none.
@@ -168,7 +157,7 @@ impl Part {
             return Ok(Vec::new());
         };
         batch.restorer.original.clone_from(&source.original);
-        let kept = batch.restore_tree(top_entry(&batch.restorer, &path, source).await?).await?;
+        let kept = batch.restore_tree(top_entry(&live, &path, source).await?).await?;
         batch.finish(&path).await?;
         Ok(kept)
     }

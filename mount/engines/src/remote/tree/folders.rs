@@ -20,7 +20,7 @@ impl Tree {
     /// The user's shares, including unfinished and former ones. `self` must be the live home.
     pub async fn shares(&self) -> Result<Vec<ShareInfo>, SessionError> {
         let shares = Box::pin(self.session.shares()).await?;
-        let is_unknown = |share: &&ShareInfo| share.folder == Folder::Unknown && is_own(share, self.root);
+        let is_unknown = |share: &&ShareInfo| share.folder == Folder::Unknown && is_own(share);
         let unknown: BTreeMap<_, _> =
             shares.iter().filter(is_unknown).map(|share| (link_target(share), share.namespace)).collect();
         if unknown.is_empty() {

@@ -4,18 +4,19 @@ use super::{Descent, Fetch, Tree};
 use crate::remote::entry::OPENS_IN_FLIGHT;
 use crate::remote::place::{ALIAS, Exit, Place, SHARED, is_folder, is_own, is_visible, may_link_to_share};
 use crate::remote::session::{Cause, Failure, Session, SessionError};
-use crate::remote::{RemoteError, child, names};
+use crate::remote::{RemoteError, check_length, child, names};
 use futures_util::future::{join_all, try_join, try_join_all};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use proto::chunk::SealedValue;
-use proto::message::{Attr, Folder, Role, ShareInfo, When};
+use proto::message::{Attr, Folder, ShareInfo, When};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
 
 /// What a tree and its clones know of the user's shares.
 #[derive(Default)]
@@ -24,6 +25,8 @@ pub struct OpenShares {
     has_started: AtomicBool,
     /// The visible shares of the last listing.
     listed: Mutex<Option<Arc<[ShareInfo]>>>,
+    /// Fires after a change since that listing, such as a transfer, which turns a folder into a symlink.
+    changes: Mutex<Option<watch::Receiver<()>>>,
     /// Makes the many links of a walk wait for one listing.
     relisting: tokio::sync::Mutex<()>,
 }
@@ -53,6 +56,7 @@ impl Tree {
     }
 
     pub async fn place(&self, path: &OsStr, names: &[Name]) -> Result<Place, RemoteError> {
+        check_length(path)?;
         let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(self.error_at(path))?;
         self.place_behind(exit, names).await.map_err(RemoteError::call(path))
     }
@@ -64,7 +68,20 @@ impl Tree {
         names: &[Name],
         fetch: Fetch,
     ) -> Result<(Tree, Descent), RemoteError> {
+        self.reach_through(path, names, names, fetch).await
+    }
+
+    /// [`Tree::reach`] that enters a share only by `followed`, which are the first of `names`.
+    pub(crate) async fn reach_through(
+        &self,
+        path: &OsStr,
+        names: &[Name],
+        followed: &[Name],
+        fetch: Fetch,
+    ) -> Result<(Tree, Descent), RemoteError> {
+        check_length(path)?;
         let (exit, in_home) = self.find_exit(names, fetch).await.map_err(self.error_at(path))?;
+        let exit = exit.filter(|exit| exit.depth <= followed.len());
         let descend = async |tree: Tree| {
             let found = tree.descend(tree.root, names.get(tree.depth..).unwrap_or_default(), fetch).await?;
             Ok((tree, found))
@@ -72,7 +89,7 @@ impl Tree {
         // The server refuses this attempt if the user has lost the share. Only then is a new listing needed.
         let listed = lock(&self.shares.listed).clone().filter(|_| !self.is_past());
         if let Some((exit, listed)) = exit.as_ref().zip(listed)
-            && let Ok(Place::Share { share, depth }) = exit.place(names, &listed)
+            && let Ok(Place::Share { share, depth }) = exit.place(followed, &listed)
             && depth < names.len()
         {
             match async { descend(self.in_share(share.namespace, depth).await?).await }.await {
@@ -81,7 +98,7 @@ impl Tree {
                 reached => return reached.map_err(RemoteError::call(path)),
             }
         }
-        let place = self.place_behind(exit, names).await.map_err(RemoteError::call(path))?;
+        let place = self.place_behind(exit, followed).await.map_err(RemoteError::call(path))?;
         let tree = self.enter_place(path, place).await?;
         match in_home.filter(|_| tree.root == self.root) {
             Some(found) => Ok((tree, found)),
@@ -110,17 +127,19 @@ impl Tree {
     async fn list_shares(&self) -> Result<Option<Arc<[ShareInfo]>>, SessionError> {
         self.shares.has_started.store(true, Ordering::Relaxed);
         let home = Tree::live(self.session.clone(), Ino::root(self.root.namespace()));
+        let changes = self.session.client().map(|client| client.account().share_changes());
         let all = Box::pin(home.shares()).await?;
         let has_any = !all.is_empty();
         let visible: Arc<[ShareInfo]> = all.into_iter().filter(is_visible).collect();
         *lock(&self.shares.listed) = Some(Arc::clone(&visible));
+        *lock(&self.shares.changes) = changes;
         Ok(has_any.then_some(visible))
     }
 
     /// The shares that can have a folder in this tree.
     pub async fn own_shares(&self) -> Result<Vec<ShareInfo>, SessionError> {
         let shares = if self.root.namespace().is_share() { None } else { self.list_shares().await? };
-        Ok(shares.unwrap_or_default().iter().filter(|share| is_own(share, self.root)).cloned().collect())
+        Ok(shares.unwrap_or_default().iter().filter(|share| is_own(share)).cloned().collect())
     }
 
     /// The share whose folder this inode is, or was at the tree's mark. This opens no share.
@@ -152,10 +171,12 @@ impl Tree {
         Ok(shares.iter().find(|share| is_folder(link, &target, share, self.is_past())).map(|share| share.namespace))
     }
 
-    /// The last listing, unless the link shows that it is outdated.
+    /// The last listing, unless an announcement or the link shows that it is outdated.
     async fn shares_for(&self, link: &Attr) -> Result<Arc<[ShareInfo]>, SessionError> {
         let _turn = self.shares.relisting.lock().await;
+        let has_changed = lock(&self.shares.changes).as_ref().is_some_and(|it| it.has_changed().unwrap_or(true));
         let listed = lock(&self.shares.listed).clone().filter(|shares| match link.folder_of() {
+            _ if has_changed => false,
             Some(id) => shares.iter().any(|share| share.namespace == id),
             None => self.is_past() || !shares.iter().any(|share| share.folder == Folder::At(link.ino)),
         });
@@ -182,19 +203,11 @@ impl Tree {
             error => RemoteError::call(path)(error),
         })?;
         let Some(mark) = self.mark else { return Ok(tree) };
-        // The user's later snapshots do not cover a folder that another user owns now.
-        let is_given = |it: &ShareInfo| it.namespace == share && is_own(it, self.root) && it.role != Some(Role::Owner);
-        let is_given = lock(&self.shares.listed).as_ref().is_some_and(|listed| listed.iter().any(is_given));
-        let find = async |when: When| {
-            if !matches!(when, When::Snapshot(_)) {
-                tree.session.barrier().await.map_err(RemoteError::call(path))?;
-            }
-            tree.session.find_mark(when).await.map_err(RemoteError::call(path))
-        };
-        let mark = match Box::pin(find(self.in_shares().unwrap_or(When::Time(mark.time)))).await? {
-            None if is_given => Box::pin(find(When::Time(mark.time))).await?,
-            found => found,
-        };
+        let when = self.in_shares().unwrap_or(When::Time(mark.time));
+        if !matches!(when, When::Snapshot(_)) {
+            Box::pin(tree.session.barrier()).await.map_err(RemoteError::call(path))?;
+        }
+        let mark = Box::pin(tree.session.find_mark(when)).await.map_err(RemoteError::call(path))?;
         Ok(tree.at(mark.ok_or_else(|| RemoteError::Expired { path: shown(path) })?))
     }
 

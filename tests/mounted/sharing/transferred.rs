@@ -1,0 +1,31 @@
+//! After a transfer, the giver's folder is a symlink, so her jobs spare the new owner's files.
+
+use crate::sharing::shares::User;
+
+#[test]
+fn the_givers_mount_and_commands_remove_only_her_link() {
+    let [giver, taker] = ["linkgiver", "linktaker"].map(User::new);
+    let body = r#"mkdir $T/empty
+        for top in a b c d; do
+            mkdir -p $top/team; echo kept >$top/team/plan; kfs share $top/team linktaker --name $top
+            test -d $top/team -a ! -L $top/team; kfs share $top/team --transfer linktaker; test -L $top/team
+            grep kept $top/team/plan
+        done
+        test "$(kfs shares --json | grep -c '"folder":null')" = 4
+        rm -r a; rsync -r --delete $T/empty/ b/; kfs rm -r c; kfs put -rT --delete --yes $T/empty d
+        soon 'test "$(find a b c d | xargs)" = "b d"'"#;
+    giver.run(body, &[]);
+    assert_eq!(taker.run("cat Shared/linkgiver/{a,b,c,d}/plan", &[]), "kept\n".repeat(4));
+}
+
+#[test]
+fn an_open_file_outlasts_a_transfer_and_a_transfer_back_returns_the_folder() {
+    let [giver, taker] = ["backgiver", "backtaker"].map(User::new);
+    let body = r#"mkdir team; kfs share team backtaker; exec 3>team/log; echo before >&3
+        kfs share team --transfer backtaker; test -L team; echo after >&3; exec 3>&-; kfs flush ."#;
+    giver.run(body, &[]);
+    taker.run("kfs share Shared/backgiver/team --transfer backgiver", &[]);
+    let body = r#"soon 'test ! -L team'; test "$(xargs <team/log)" = 'before after'
+        fails 'with members' kfs rm -r team"#;
+    giver.run(body, &[]);
+}
