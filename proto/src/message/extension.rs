@@ -82,6 +82,8 @@ pub enum Extension {
     ///
     /// A new symlink needs no modifier. It becomes the folder of the share in its `rdev`, unless that share has one.
     Folder(crate::NamespaceId),
+    /// Modifier, from machine version 8: a create or rename yields a complete, closed file, which can replace another.
+    Publish(Box<super::Publish>),
 }
 
 impl Extension {

@@ -48,6 +48,8 @@ pub enum View {
         /// The maximum number of extents. The server returns fewer if they would not fit one record.
         limit: u32,
     },
+    /// [`View::Extents`] without content or leases, for comparing files. From machine version 8.
+    Layout { ino: Ino, from: u64, limit: u32 },
 }
 
 /// A position in a listing. Entries are ordered by the hash of their name and then by name, so a cursor stays valid

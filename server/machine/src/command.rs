@@ -3,12 +3,12 @@
 //! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
 //! modifier always fits its operation.
 
-use super::features::is_understood;
+use super::features::{Feature, is_understood};
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
-    InitialContent, Lock, Mark, Op, Outcome, Owner, PathLookup, Preflight, Refusal, Relocate, Request, Response,
-    Upload, View,
+    InitialContent, Lock, Mark, NewContent, Op, Outcome, Overwrite, Owner, PathLookup, Preflight, Publish, Refusal,
+    Relocate, RenameHow, Request, Response, Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -55,6 +55,7 @@ pub enum Modifier {
     NoRecall,
     Open,
     Path(Box<PathLookup>),
+    Publish(Box<Publish>),
     RelocateCopy(CopyPass),
     RelocateFile { pass: CopyPass, content: Box<InitialContent>, atime: Time },
     RelocateCommit(CopyPass),
@@ -142,6 +143,24 @@ impl ClientRequest {
         if let Command::Op(_, modifier) = &self.command { modifier.as_ref() } else { None }
     }
 
+    /// What the name that the request replaces or removes must refer to.
+    pub fn expected(&self) -> Option<Expected> {
+        match self.modifier()? {
+            Modifier::Checked(expected) => Some(*expected),
+            Modifier::Publish(publish) => match publish.overwrite {
+                Overwrite::Only(expected) => Some(expected),
+                Overwrite::Always | Overwrite::Never => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// The file in the current tree that the request publishes a copy of.
+    pub fn copied_file(&self) -> Option<Ino> {
+        let Modifier::Publish(publish) = self.modifier()? else { return None };
+        if let NewContent::Copy { ino, mark: None } = publish.content { Some(ino) } else { None }
+    }
+
     pub fn is_change(&self) -> bool {
         self.op().is_some_and(Op::is_change)
     }
@@ -215,7 +234,8 @@ impl ClientRequest {
     /// Whether the request need not wait for a session that holds only the delegation of a file's content. A replayed
     /// clone must wait: in a new epoch, it reads nothing else of its source.
     pub fn bypasses_content_delegations(&self) -> bool {
-        self.local || self.seen.is_some() && !matches!(self.op(), Some(Op::Upload(Upload::Clone { .. })))
+        let is_clone = matches!(self.op(), Some(Op::Upload(Upload::Clone { .. }))) || self.copied_file().is_some();
+        self.local || self.seen.is_some() && !is_clone
     }
 
     /// All operations of the request, in order.
@@ -226,7 +246,8 @@ impl ClientRequest {
 
 impl DecodedRequest {
     pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<DecodedRequest, Refusal> {
-        if extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
+        let is_newer_view = matches!(request.op, Op::View(View::Layout { .. })) && !Feature::Layouts.is_in(version);
+        if is_newer_view || extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
             return Err(Refusal::NotUnderstood);
         }
         let Request { op, acked, time, local, then, seen, done_in } = request;
@@ -271,6 +292,7 @@ impl Command {
             Extension::Folder(share) => Modifier::Folder(share),
             Extension::NoRecall => Modifier::NoRecall,
             Extension::Open => Modifier::Open,
+            Extension::Publish(publish) => Modifier::Publish(publish),
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
             Extension::Relocate(Relocate::CopyFile { pass, content, atime }) => {
                 Modifier::RelocateFile { pass, content, atime }
@@ -339,6 +361,12 @@ impl Modifier {
                 matches!(op, Op::Upload(_) | Op::Delete(_))
             }
             Modifier::Path(_) => *op == Extension::CARRIER,
+            Modifier::Publish(publish) => match publish.content {
+                NewContent::Temporary { .. } => {
+                    matches!(op, Op::Upload(Upload::Rename { how: RenameHow::Replace, .. }))
+                }
+                NewContent::Inline { .. } | NewContent::Copy { .. } => matches!(op, Op::Upload(Upload::Create { .. })),
+            },
             Modifier::Reserved => matches!(op, Op::Upload(Upload::Clone { .. })) || *op == Extension::CARRIER,
             Modifier::Tmpfile => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
             Modifier::Whiteout { .. } => matches!(op, Op::Upload(Upload::Rename { .. })),
@@ -355,6 +383,7 @@ impl Modifier {
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
             Modifier::Path(path) => Extension::Path(path),
+            Modifier::Publish(publish) => Extension::Publish(publish),
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),
             Modifier::RelocateFile { pass, content, atime } => {
                 Extension::Relocate(Relocate::CopyFile { pass, content, atime })

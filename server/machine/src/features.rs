@@ -109,6 +109,10 @@ pub enum Feature {
     Folders,
     /// A new member's history starts at joining.
     MembershipStarts,
+    /// One request can create or copy a file in place of another, and keep its attributes.
+    Publishing,
+    /// Extents can be read without their content.
+    Layouts,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -149,6 +153,7 @@ impl Feature {
             | Self::ThinningScopes
             | Self::PrivateHomes
             | Self::EqualAllowances => 8,
+            Self::Publishing | Self::Layouts => 8,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareHandover::MACHINE_VERSION,
@@ -177,6 +182,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Continue { .. } => Feature::FileIdentity.since(),
         Extension::Reserved => Feature::ReservedClones.since(),
         Extension::Folder(_) => Feature::Folders.since(),
+        Extension::Publish(_) => Feature::Publishing.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),

@@ -236,7 +236,7 @@ impl Quotas {
         let silent = total(rivals.iter().copied().filter(is_silent));
         let mut blocking = others.saturating_sub(overshoot.min(silent));
         let mut available = quota.saturating_sub(used).saturating_sub(blocking);
-        // What a session gets beyond its need may stay with it while it is silent, so it must fit the overshoot.
+        // A silent session may keep its spare reservation, so that reservation must fit the overshoot.
         let mut unassigned = overshoot.min(quota).saturating_sub(others);
         if let Some(share) = share {
             let mut members = self.holders_in(&mut txn.rows, sessions, namespace, of);

@@ -19,6 +19,7 @@ mod marks;
 mod model;
 mod orphans;
 mod path_lookup;
+mod publish;
 mod quota;
 mod random;
 mod relocate;

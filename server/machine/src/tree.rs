@@ -13,6 +13,7 @@ mod inode_ranges;
 mod modifiers;
 mod orphans;
 mod overshoot;
+mod publish;
 mod rename;
 mod replay;
 mod restore;
@@ -29,6 +30,7 @@ pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges
 pub(super) use modifiers::{check_precondition, upload_with};
 pub(super) use orphans::{free_orphans, namespace_has_orphans};
 pub(super) use overshoot::{max_overshoot, note_quota_change, unreserved_limit};
+pub(super) use publish::as_rename;
 pub(super) use replay::check_replay;
 pub use space::is_marked_exhausted;
 pub(super) use space::{check_metadata_space, is_blocked_by_history, is_exhausted, mark_exhausted};

@@ -4,8 +4,8 @@ use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Attr, BatchedChange, Extension, FeedRequest, Lease, Op, Outcome, Preflight, Relocate, Request, SessionOp,
-    Upload,
+    Acked, Attr, BatchedChange, Extension, FeedRequest, Lease, Op, Outcome, Overwrite, Preflight, Relocate, Request,
+    SessionOp, Upload,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -138,10 +138,13 @@ impl<W> Entry<W> {
     }
 
     /// Whether the server must check a carried-over change against other clients' later changes. A create or link whose
-    /// caller still waits is exempt: the caller sees any error, and no later removal depends on it.
+    /// caller still waits is exempt if it replaces nothing: the caller sees any error, and no later removal depends on it.
     fn needs_conflict_check(&self) -> bool {
         let was_completed = self.is_completed || self.journaled.is_some_and(Journaled::is_adopted);
-        let adds_name = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
+        let adds_name = match self.extension.as_deref() {
+            Some(Extension::Publish(publish)) if publish.overwrite != Overwrite::Never => false,
+            _ => matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
+        };
         self.is_carried_over && self.op.outlives_session() && (was_completed || !adds_name)
     }
 
@@ -172,7 +175,9 @@ impl<W> Entry<W> {
     /// The copy to retain of a change that was acknowledged with `outcome`.
     pub(super) fn replay_copy(&self, now_ms: u64, outcome: &Outcome) -> Entry<W> {
         let mut op = self.op.clone();
-        if let (Op::Upload(Upload::Create { new, .. }), Outcome::Entry(attr)) = (&mut op, outcome) {
+        if let (Op::Upload(Upload::Create { new, .. }), Outcome::Entry(attr) | Outcome::Renamed { moved: attr, .. }) =
+            (&mut op, outcome)
+        {
             // Later changes and open files use this number.
             new.ino = Some(attr.ino);
         }

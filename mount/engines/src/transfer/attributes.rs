@@ -3,6 +3,7 @@
 //! ACLs are not transferred. With an ACL, the mode shows the mask as the group's bits, and hides entries that deny access.
 
 use proto::message::Attr;
+use proto::message::outlives_content;
 use rustix::fs::{XattrFlags, fremovexattr, fsetxattr, lgetxattr, llistxattr};
 use rustix::io::Errno;
 use std::fs::{self, File, Permissions};
@@ -68,11 +69,6 @@ pub fn inherit(old: &Path, new: &File) -> io::Result<()> {
         fsetxattr(new, ACCESS_ACL, &acl, XattrFlags::empty())?;
     }
     new.set_permissions(Permissions::from_mode(mode))
-}
-
-/// Whether an xattr is kept when a file is replaced. Capabilities and signatures apply only to the old content.
-pub(super) fn outlives_content(xattr: &[u8]) -> bool {
-    !matches!(xattr, b"" | b"security.capability" | b"security.ima" | b"security.evm")
 }
 
 /// Removes the bits of `mode` that an ACL entry denies. Without the ACL, a named user would fall into the group or the

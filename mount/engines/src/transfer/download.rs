@@ -99,7 +99,8 @@ impl Download<'_> {
                 .zip(read_extent(local, extent))
                 .is_some_and(|(client, plain)| client.content().holds(extent, &plain)))
         };
-        match self.read(0..u64::MAX, is_equal, data, hole).await {
+        // A relayed session has no keys for `holds`, and so needs all content.
+        match self.read_pages(0..u64::MAX, client.is_none(), is_equal, data, hole).await {
             Err(error) if error.is::<Differs>() => Ok(None),
             attr => Ok(Some(attr?).filter(|attr| attr.size == size)),
         }
@@ -110,6 +111,18 @@ impl Download<'_> {
     pub(super) async fn read(
         &self,
         wanted: Range<u64>,
+        skip: impl FnMut(&StoredExtent) -> Result<bool>,
+        data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
+        hole: impl FnMut(Range<u64>) -> Result<()>,
+    ) -> Result<Attr> {
+        self.read_pages(wanted, true, skip, data, hole).await
+    }
+
+    /// [`Download::read`]. `with_content` saves a round trip for small extents, but transfers even the skipped ones.
+    async fn read_pages(
+        &self,
+        wanted: Range<u64>,
+        with_content: bool,
         mut skip: impl FnMut(&StoredExtent) -> Result<bool>,
         mut data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
         mut hole: impl FnMut(Range<u64>) -> Result<()>,
@@ -128,7 +141,8 @@ impl Download<'_> {
         let least_window = || tree.session.client().map_or(0, |client| 2 * client.content().download_connections());
         let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
         loop {
-            let mut page = tree.extents(path, ino, end).await?;
+            let mut page =
+                if with_content { tree.extents(path, ino, end).await? } else { tree.layout(path, ino, end).await? };
             page.extents.retain(|extent| extent.offset < wanted.end);
             page.next = page.next.filter(|next| *next < wanted.end);
             if *first_version.get_or_insert(page.attr.version) != page.attr.version && page.next.is_none() {

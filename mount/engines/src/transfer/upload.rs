@@ -1,7 +1,7 @@
-//! Uploads files and symlinks under temporary names, and renames them when they are complete. A small new file
-//! is created with its content instead.
+//! Uploads files and symlinks under temporary names, and renames them when they are complete. A small file is
+//! published with its content instead.
 //!
-//! A temporary file is private, unless it already has the directory and the permissions of the final file.
+//! A temporary file is private. The server gives it its permissions together with its name.
 
 mod append;
 mod clones;
@@ -9,22 +9,20 @@ mod copy;
 mod leftover;
 mod quota;
 mod requests;
-mod small;
 mod temporaries;
 mod writer;
 
+pub use proto::message::{Inherit, Overwrite};
+
 use super::ResumeKey;
-use super::attributes::outlives_content;
 use super::delta::{Index, Planner, is_eligible};
 use super::extents::{ExtentId, is_zero};
-use super::flow::{Allowance, Flow, Rate};
-use crate::remote::new_inode;
+use super::flow::Allowance;
 use crate::remote::session::{Session, SessionError};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_client::Client;
-use kfs_client::reply::Xattrs;
-use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Refusal, Upload, View, XattrHow};
+use proto::message::{Attr, AttrChange, FileKind, NewContent, Refusal};
 use proto::{Ino, Name, Time};
 use quota::QuotaCheck;
 use requests::Requests;
@@ -35,6 +33,8 @@ use temporaries::{Temporaries, Temporary};
 use writer::Writer;
 
 const PRIVATE_MODE: u32 = 0o600;
+/// The largest file that is published with one request. A larger one would fill a Kafka record alone.
+const MAX_SMALL_BYTES: usize = 64 << 10;
 
 /// Uploads files to one namespace. Errors from the server are [`SessionError`]s without a path.
 #[derive(Clone)]
@@ -63,24 +63,6 @@ pub struct Target {
     pub inherit: Inherit,
 }
 
-#[derive(Clone, Copy)]
-pub enum Overwrite {
-    Always,
-    /// The upload fails with `Exists` if the name is taken.
-    Never,
-    /// The upload fails with `Conflict` unless the target is in the expected state.
-    Only(Expected),
-}
-
-/// What a file keeps of the owner, group, mode, ACL and extended attributes of the file that it replaces.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Inherit {
-    /// The caller found no file to replace, so the upload need not look one up.
-    Nothing,
-    AllButMode,
-    All,
-}
-
 /// The next part of a file. Only a hole can be longer than one chunk.
 pub enum Block {
     Data(Vec<u8>),
@@ -104,7 +86,6 @@ pub struct TemporaryFile {
     attr: Attr,
     /// The size, if the writes have not set it.
     size: Option<u64>,
-    is_private: bool,
     extents: Vec<ExtentId>,
 }
 
@@ -159,10 +140,10 @@ impl Uploader {
         progress: &ProgressBar,
     ) -> Result<Uploaded> {
         let mut peeked = Vec::new();
-        if key.is_none() && small::accepts(target) {
+        if key.is_none() {
             match next().await? {
                 None => return Ok(Uploaded::Buffered(Vec::new())),
-                Some(Block::Data(plain)) if plain.len() <= small::MAX_BYTES => {
+                Some(Block::Data(plain)) if plain.len() <= MAX_SMALL_BYTES => {
                     let Some(second) = next().await? else {
                         let bytes = if is_zero(&plain) { 0 } else { plain.len() };
                         self.quota.check_small(self, bytes as u64).await?;
@@ -181,19 +162,15 @@ impl Uploader {
     }
 
     pub async fn publish(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
-        let file = match uploaded {
-            Uploaded::Stored(file) => *file,
+        match uploaded {
+            Uploaded::Stored(file) => Box::pin(self.install(*file, target)).await,
             Uploaded::Buffered(plain) => {
-                if let Some(attr) = small::create(&self.client, target, &plain).await? {
-                    return Ok(attr);
-                }
-                // `send` has paced and counted these bytes.
-                let (flow, progress) = (Flow::new(Rate::default()), ProgressBar::hidden());
-                let (allowance, mut block) = (flow.admit(0).await, Some(Block::Data(plain)));
-                Box::pin(self.store(target, None, None, async || Ok(block.take()), &allowance, &progress)).await?
+                let encrypted = (!is_zero(&plain)).then(|| self.client.content().encrypt_now(&plain)).transpose()?;
+                let (key, payload) = encrypted.map(|content| (content.key, content.sealed)).unzip();
+                let content = NewContent::Inline { size: plain.len() as u32, key };
+                Ok(self.create_whole(target, content, payload.unwrap_or_default()).await?)
             }
-        };
-        Box::pin(self.install(file, target)).await
+        }
     }
 
     async fn store(
@@ -220,9 +197,7 @@ impl Uploader {
                 return Err(error);
             }
         };
-        let is_private = key.is_some() || target.inherit != Inherit::Nothing;
-        let (temporary, mode) =
-            (self.temporaries.reserve(dir, key), if is_private { PRIVATE_MODE } else { target.mode });
+        let temporary = self.temporaries.reserve(dir, key);
         let fill = async {
             let first = next().await?;
             let plan = async {
@@ -233,7 +208,7 @@ impl Uploader {
                 }
             };
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
-            let (attr, plan) = tokio::join!(self.create(temporary.place(), FileKind::File, mode, None), plan);
+            let (attr, plan) = tokio::join!(self.create(temporary.place(), FileKind::File, PRIVATE_MODE, None), plan);
             let (attr, (mut planner, replaced)) = (attr?, plan?.unzip());
             let mut writer = Writer::new(self, attr.ino, claim, allowance, progress);
             if let Some((name, old)) = earlier {
@@ -251,7 +226,7 @@ impl Uploader {
             anyhow::Ok((attr, size, extents))
         };
         match fill.await {
-            Ok((attr, size, extents)) => Ok(TemporaryFile { temporary, attr, size, is_private, extents }),
+            Ok((attr, size, extents)) => Ok(TemporaryFile { temporary, attr, size, extents }),
             Err(error) => {
                 if key.is_none() || is_out_of_space(&error) {
                     temporary.discard().await;
@@ -288,25 +263,23 @@ impl Uploader {
     pub async fn symlink(&self, target: &Target, link: &[u8]) -> Result<Attr> {
         let temporary = self.temporaries.reserve(target.dir, None);
         let attr = self.create(temporary.place(), FileKind::Symlink, 0o777, Some(link)).await?;
-        self.install(TemporaryFile { temporary, attr, size: None, is_private: false, extents: Vec::new() }, target)
-            .await
+        self.install(TemporaryFile { temporary, attr, size: None, extents: Vec::new() }, target).await
     }
 
     async fn install(&self, file: TemporaryFile, target: &Target) -> Result<Attr> {
-        let TemporaryFile { mut temporary, attr, size, is_private, .. } = file;
-        // The directory may be what keeps other users out, so the file moves before its mode changes.
-        if temporary.dir != target.dir {
-            let beside = self.temporaries.reserve(target.dir, temporary.key);
-            self.rename(temporary.place(), beside.place(), Overwrite::Never).await?;
-            std::mem::replace(&mut temporary, beside).release();
-        }
+        let TemporaryFile { temporary, attr, size, .. } = file;
         let finish = async {
-            let change = AttrChange { size, mtime: target.mtime, ..AttrChange::default() };
-            match is_private {
-                true => self.grant_access(&attr, target, change).await?,
-                false => self.set_attributes(attr.ino, change).await?,
+            if attr.kind == FileKind::Symlink {
+                self.set_attributes(attr.ino, AttrChange { mtime: target.mtime, ..AttrChange::default() }).await?;
+                return self.rename(temporary.place(), (target.dir, target.name.clone()), target.overwrite).await;
             }
-            self.rename(temporary.place(), (target.dir, target.name.clone()), target.overwrite).await
+            self.set_attributes(attr.ino, AttrChange { size, ..AttrChange::default() }).await?;
+            let inherit = match target.inherit {
+                // A file may have appeared during a long upload.
+                Inherit::Nothing if temporary.key.is_some() => Inherit::All,
+                inherit => inherit,
+            };
+            self.rename_whole(temporary.place(), &Target { inherit, ..target.clone() }).await
         };
         let result = finish.await;
         match &result {
@@ -316,35 +289,6 @@ impl Uploader {
             Err(_) => temporary.discard().await,
         }
         Ok(result?)
-    }
-
-    /// Applies `change`, and the attributes of the replaced file or else those of a new file in the directory.
-    async fn grant_access(&self, file: &Attr, target: &Target, change: AttrChange) -> Result<(), SessionError> {
-        let (ino, old) = (file.ino, self.lookup(target.dir, target.name.clone()).await?);
-        let mut model = match old.filter(|old| old.kind == FileKind::File) {
-            Some(old) => old,
-            None => {
-                let (dir, new) = (self.attributes(target.dir).await?, new_inode(FileKind::File, target.mode));
-                Attr::made(ino, &dir, &new, file.ctime, file.version)
-            }
-        };
-        if target.inherit == Inherit::AllButMode {
-            model.set(&AttrChange { mode: Some(target.mode), ..AttrChange::default() }, file.ctime);
-        }
-        if model.has_xattrs {
-            let xattrs: Xattrs = self.view(View::Xattrs { ino: model.ino }).await?;
-            for (name, value) in xattrs.into_iter().filter(|(name, _)| outlives_content(name)) {
-                self.change(Upload::SetXattr { ino, name: name.into_vec(), value, how: XattrHow::Set }).await?;
-            }
-        }
-        let mut acl = model.rights.and_then(|rights| rights.access);
-        if acl.is_some() || file.rights.is_some() {
-            // Keep the ACL masked until the request below sets the mode, owner and group together.
-            acl.iter_mut().for_each(|acl| acl.chmod(PRIVATE_MODE));
-            self.change(Upload::SetAcl { ino, which: AclKind::Access, acl, clear_setgid: false }).await?;
-        }
-        let (mode, uid, gid) = (Some(model.mode & 0o777), Some(model.uid), Some(model.gid));
-        self.set_attributes(ino, AttrChange { mode, uid, gid, ..change }).await
     }
 }
 

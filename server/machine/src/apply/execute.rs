@@ -253,7 +253,9 @@ fn perform_all(
 
 /// Applies one operation to the rows.
 fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> OpResult {
-    if let Err(refusal) = tree::check_replay(txn, op) {
+    let rename = tree::as_rename(txn, op, modifier);
+    let recorded = rename.as_ref().unwrap_or(op);
+    if let Err(refusal) = tree::check_replay(txn, recorded) {
         return (Err(refusal), Bytes::new());
     }
     let write = history::writers::classify(txn, op);
@@ -266,14 +268,14 @@ fn apply(txn: &mut Transaction, op: &Op, modifier: Option<&Modifier>, others: &d
             read.map_or_else(|refusal| (Err(refusal), Bytes::new()), |(outcome, payload)| (Ok(outcome), payload))
         }
         Op::Upload(upload) => {
-            (history::with_mark(txn, op, |txn| tree::upload_with(txn, upload, modifier)), Bytes::new())
+            (history::with_mark(txn, recorded, |txn| tree::upload_with(txn, upload, modifier)), Bytes::new())
         }
         Op::Delete(delete) => (history::with_mark(txn, op, |txn| tree::delete_name(txn, delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     };
     if let Ok(outcome) = &done.0 {
         history::writers::note_write(txn, write, outcome);
-        history::record_change(txn, op, outcome);
+        history::record_change(txn, recorded, outcome);
     }
     done
 }

@@ -74,7 +74,7 @@ impl Clients {
             .find_map(|lease| Some((*lease, self.bursts.busy_holder(&self.sessions, &self.queue, lease)?)));
         if let Some((dir, holder)) = busy.filter(|_| may_defer(&request) && self.flushes.can_defer()) {
             // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
-            let opens = matches!(request.op(), Some(Op::View(View::Extents { .. })));
+            let opens = matches!(request.op(), Some(Op::View(View::Extents { .. } | View::Layout { .. })));
             leases.retain(|lease| match lease {
                 Lease::Dir(_) => self.bursts.busy_holder(&self.sessions, &self.queue, lease) != Some(holder),
                 _ => opens || !self.sessions.keeps_delegation(holder, lease),

@@ -1,10 +1,10 @@
 //! Keeps late writes to an open file that sync or restore has replaced or deleted.
 //!
-//! A `Checked` removal is meant for one version of the content. If the content changes afterwards, a tick links the file
+//! A checked removal is meant for one version of the content. If the content changes afterwards, a tick links the file
 //! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
 
 use super::OpenFiles;
-use crate::command::{ClientRequest, Modifier};
+use crate::command::ClientRequest;
 use crate::rows::Transaction;
 use proto::message::{Delete, Expected, Op, Upload};
 use proto::{Ino, Name, Position};
@@ -15,7 +15,7 @@ const MAX_ANCESTORS: usize = 16;
 const LINKS_PER_TICK: usize = 64;
 const MAX_EXTENSION_BYTES: usize = 16;
 
-/// The part of `OpenFilesState::unlinked` that `Checked` requests have removed.
+/// The part of `OpenFilesState::unlinked` that checked requests have removed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Displaced {
     origins: BTreeMap<Ino, Origin>,
@@ -36,9 +36,10 @@ impl OpenFiles {
     /// After a request: records the file that it has displaced, or the displaced files that it has edited.
     pub fn track_displaced(&mut self, txn: &mut Transaction, request: &ClientRequest, has_succeeded: bool) {
         let Displaced { origins, edited } = &mut self.state.displaced;
-        if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = request.modifier()
+        if let Some(Expected::Inode { ino, version }) = request.expected()
             && let Some(
-                Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
+                Op::Upload(Upload::Rename { to_dir: dir, to: name, .. } | Upload::Create { dir, name, .. })
+                | Op::Delete(Delete::Unlink { dir, name }),
             ) = request.op()
             && has_succeeded
             && self.state.unlinked.contains_key(&ino)

@@ -127,9 +127,10 @@ fn trim_feed(txn: &mut Transaction, feed: &mut FeedRow) {
 fn describe_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) -> Option<(Lease, Vec<Option<Change>>)> {
     let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(txn, kind, attr, *dir, name.as_bytes());
     Some(match (op, outcome) {
-        (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Outcome::Entry(attr)) => {
-            (Lease::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))))
-        }
+        (
+            Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }),
+            Outcome::Entry(attr) | Outcome::Renamed { moved: attr, .. },
+        ) => (Lease::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name)))),
         (Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }), Outcome::Removed(attr)) => {
             (Lease::Dir(*dir), vec![named(ChangeKind::Delete, attr, dir, name)])
         }

@@ -77,7 +77,11 @@ fn view_at(txn: &mut Transaction, view: &PastView, mark: &Mark) -> Result<(Outco
                 txn.dir(*dir)?;
                 txn.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
             }
-            View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => *ino,
+            View::Getattr { ino }
+            | View::Readlink { ino }
+            | View::Xattrs { ino }
+            | View::Extents { ino, .. }
+            | View::Layout { ino, .. } => *ino,
             _ => return Err(Refusal::Stale),
         };
         if !history::is_complete(txn, ino) {

@@ -58,7 +58,7 @@ impl Sessions {
         {
             session.blocked_inodes.insert(ino);
         }
-        op.named().any(|ino| session.blocked_inodes.contains(&ino))
+        op.named().chain(request.copied_file()).any(|ino| session.blocked_inodes.contains(&ino))
     }
 
     /// Records a refused replay that would have added data. A later removal or replacement may depend on it, as in a

@@ -242,6 +242,7 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         | Modifier::Checked(_)
         | Modifier::Content(_)
         | Modifier::Continue { .. }
+        | Modifier::Publish(_)
         | Modifier::Reserved
         | Modifier::Restore { .. }
         | Modifier::Tmpfile

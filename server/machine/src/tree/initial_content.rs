@@ -4,8 +4,8 @@
 
 use super::{space, upload, write};
 use crate::history;
-use crate::rows::{InodeRow, Transaction, inode_key};
-use proto::chunk::{INLINE_BYTES, SEALED_OVERHEAD_BYTES};
+use crate::rows::{ExtentRow, InodeRow, Transaction, inode_key};
+use proto::chunk::{INLINE_BYTES, SEALED_OVERHEAD_BYTES, WrappedKey};
 use proto::message::{FileKind, InitialContent, Lease, NewInode, Outcome, Piece, Refusal, Resource, Source};
 use proto::{Ino, Name};
 
@@ -19,18 +19,11 @@ pub(super) fn create_with_content(
     txn.results.reads.push(Lease::Dir(dir));
     txn.dir(dir)?;
     let has_valid_time = content.mtime.is_none_or(|time| time.nanos <= 999_999_999);
-    if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != txn.ctx.payload.is_empty() {
+    if new.kind != FileKind::File || !has_valid_time {
         return Err(Refusal::Invalid);
     }
-    if content.size as usize > INLINE_BYTES || txn.ctx.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
-        return Err(Refusal::TooLarge);
-    }
-    let source = Source::Inline { payload_from: 0, payload_len: txn.ctx.payload.len() as u32 };
-    let piece = content.key.clone().map(|key| Piece { offset: 0, len: content.size, source, chunk_from: 0, key });
-    let (extents, allocated) = match piece.as_slice() {
-        [] => (Vec::new(), 0),
-        pieces => (write::checked_pieces(txn, 0, pieces)?, u64::from(content.size)),
-    };
+    let (extents, piece) = checked_payload(txn, content.size, &content.key)?;
+    let allocated = piece.as_ref().map_or(0, |piece| piece.len.into());
     space::check_space(txn, Resource::Bytes, allocated, false, |_| 0)?;
     space::check_history_pressure(txn, &extents, allocated, false)?;
 
@@ -44,4 +37,22 @@ pub(super) fn create_with_content(
     write::insert_extents(txn, row.content(), &extents, piece.as_slice());
     txn.rows.put(&inode_key(attr.ino), &row);
     Ok(Outcome::Entry(attr))
+}
+
+/// The extent and the piece of a file whose content is the request's payload. Without a key, the file is a hole.
+pub(super) fn checked_payload(
+    txn: &mut Transaction,
+    size: u32,
+    key: &Option<WrappedKey>,
+) -> Result<(Vec<ExtentRow>, Option<Piece>), Refusal> {
+    if key.is_none() != txn.ctx.payload.is_empty() {
+        return Err(Refusal::Invalid);
+    }
+    if size as usize > INLINE_BYTES || txn.ctx.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
+        return Err(Refusal::TooLarge);
+    }
+    let Some(key) = key.clone() else { return Ok((Vec::new(), None)) };
+    let source = Source::Inline { payload_from: 0, payload_len: txn.ctx.payload.len() as u32 };
+    let piece = Piece { offset: 0, len: size, source, chunk_from: 0, key };
+    Ok((write::checked_pieces(txn, 0, std::slice::from_ref(&piece))?, Some(piece)))
 }

@@ -1,6 +1,6 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
-use super::{copies, folders, initial_content, inode_ranges, restore, space, upload, write};
+use super::{copies, folders, initial_content, inode_ranges, publish, restore, space, upload, write};
 use crate::command::{ClientRequest, Modifier};
 use crate::history;
 use crate::rows::{InodeRow, Transaction, inode_key};
@@ -15,6 +15,7 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
         (Some(Modifier::Content(content)), Upload::Create { dir, name, new }) => {
             initial_content::create_with_content(txn, *dir, name, new, content)
         }
+        (Some(Modifier::Publish(publish)), upload) => publish::publish(txn, upload, publish),
         (Some(Modifier::RelocateCopy(_)), Upload::Create { dir, name, new }) => copies::create(txn, *dir, name, new),
         (Some(Modifier::RelocateFile { content, atime, .. }), Upload::Create { dir, name, new }) => {
             copies::create_file(txn, *dir, name, new, content, *atime)
@@ -70,11 +71,11 @@ fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, R
     Ok(Outcome::Entry(attr))
 }
 
-/// Checks the request's [`Modifier::Checked`], if it has one.
+/// Checks what the request [expects](ClientRequest::expected), if anything.
 pub fn check_precondition(txn: &mut Transaction, request: &ClientRequest) -> Result<(), Refusal> {
-    let Some(Modifier::Checked(expected)) = request.modifier() else { return Ok(()) };
+    let Some(expected) = request.expected() else { return Ok(()) };
     let Some(
-        Op::Upload(Upload::Rename { to_dir: dir, to: name, .. })
+        Op::Upload(Upload::Rename { to_dir: dir, to: name, .. } | Upload::Create { dir, name, .. })
         | Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }),
     ) = request.op()
     else {
@@ -84,5 +85,5 @@ pub fn check_precondition(txn: &mut Transaction, request: &ClientRequest) -> Res
     txn.dir(*dir)?;
     let found = txn.rows.dirent(*dir, name).map(|dirent| txn.rows.inode_of(&dirent).attr);
     found.iter().for_each(|attr| txn.results.reads_attr(attr));
-    if Expected::of(found.as_ref()) == *expected { Ok(()) } else { Err(Refusal::Conflict) }
+    if Expected::of(found.as_ref()) == expected { Ok(()) } else { Err(Refusal::Conflict) }
 }

@@ -10,15 +10,15 @@ use proto::{Ino, Name};
 
 /// One side of a rename: a directory and a name in it.
 #[derive(Clone, Copy)]
-struct EntryName<'a> {
-    dir: Ino,
-    name: &'a Name,
+pub(super) struct EntryName<'a> {
+    pub dir: Ino,
+    pub name: &'a Name,
 }
 
 /// A directory entry with its inode.
-struct Entry {
+pub(super) struct Entry {
     dirent: DirentRow,
-    inode: InodeRow,
+    pub inode: InodeRow,
 }
 
 impl Entry {
@@ -66,15 +66,7 @@ pub(super) fn rename(
             return Ok(Outcome::Renamed { moved: attr.clone(), other: Some(attr.into()) });
         }
         if !exchange {
-            match (moved.is_dir(), target.is_dir()) {
-                (true, false) => return Err(Refusal::NotDirectory),
-                (false, true) => return Err(Refusal::IsDirectory),
-                _ => {}
-            }
-            if target.inode.entries > 0 {
-                return Err(Refusal::NotEmpty);
-            }
-            super::folders::check_removal(txn, &target.inode.attr)?;
+            check_replacement(txn, moved.is_dir(), target)?;
         }
     }
 
@@ -84,29 +76,44 @@ pub(super) fn rename(
     }
 }
 
+/// Whether a directory, or an inode of another kind, may take the name of `target`.
+pub(super) fn check_replacement(txn: &mut Transaction, is_dir: bool, target: &Entry) -> Result<(), Refusal> {
+    match (is_dir, target.is_dir()) {
+        (true, false) => Err(Refusal::NotDirectory),
+        (false, true) => Err(Refusal::IsDirectory),
+        _ if target.inode.entries > 0 => Err(Refusal::NotEmpty),
+        _ => super::folders::check_removal(txn, &target.inode.attr),
+    }
+}
+
 fn replace(txn: &mut Transaction, from: EntryName, to: EntryName, moved: Entry, target: Option<Entry>) -> Outcome {
     if !planted(Bug::RenameKeepsName) {
         upload::remove_entry(txn, from.dir, from.name, &moved.dirent);
     }
-    let subdir = i64::from(moved.is_dir());
-    update_dir_of(txn, from.dir, -1, -subdir);
+    update_dir_of(txn, from.dir, -1, -i64::from(moved.is_dir()));
+    give_name(txn, to, moved.inode, target)
+}
+
+/// Gives an inode the name `to`, which `target` has so far.
+pub(super) fn give_name(txn: &mut Transaction, to: EntryName, inode: InodeRow, target: Option<Entry>) -> Outcome {
+    let subdir = i64::from(inode.attr.kind == FileKind::Dir);
     let other = match target {
         Some(target) => {
             upload::remove_entry(txn, to.dir, to.name, &target.dirent);
             let replaced_subdir = i64::from(target.is_dir());
             let gone = delete::drop_link(txn, target.inode);
-            identity::note_replacement(txn, &gone, &moved.inode.attr);
-            upload::add_entry(txn, to.dir, to.name, moved.dirent.ino);
+            identity::note_replacement(txn, &gone, &inode.attr);
+            upload::add_entry(txn, to.dir, to.name, inode.attr.ino);
             update_dir_of(txn, to.dir, 0, subdir - replaced_subdir);
             Some(gone.into())
         }
         None => {
-            upload::add_entry(txn, to.dir, to.name, moved.dirent.ino);
+            upload::add_entry(txn, to.dir, to.name, inode.attr.ino);
             update_dir_of(txn, to.dir, 1, subdir);
             None
         }
     };
-    let moved = after_move(txn, moved.inode, to.dir);
+    let moved = after_move(txn, inode, to.dir);
     Outcome::Renamed { moved, other }
 }
 
@@ -138,7 +145,7 @@ fn update_dir_of(txn: &mut Transaction, dir: Ino, entries: i64, subdirs: i64) {
     upload::update_dir(txn, row, entries, subdirs);
 }
 
-fn find_entry(txn: &mut Transaction, place: EntryName) -> Option<Entry> {
+pub(super) fn find_entry(txn: &mut Transaction, place: EntryName) -> Option<Entry> {
     let dirent = txn.rows.dirent(place.dir, place.name)?;
     let inode = txn.rows.inode_of(&dirent);
     txn.results.reads_attr(&inode.attr);

@@ -18,7 +18,10 @@ pub(super) fn create_from_history(
 ) -> Result<Outcome, Refusal> {
     txn.results.reads.push(Lease::Dir(dir));
     txn.dir(dir)?;
-    let (old, mut extents) = read_source(txn, mark, source)?;
+    let (old, extents) = read_source(txn, Some(mark), source)?;
+    if old.has_xattrs {
+        return Err(Refusal::TooLarge);
+    }
     if (old.kind, new.kind) != (FileKind::File, FileKind::File) {
         return Err(Refusal::Invalid);
     }
@@ -37,7 +40,6 @@ pub(super) fn create_from_history(
     let attr = Attr { ino, nlink, ctime, version, parent, ..old.clone() };
     history::identity::note_restore(txn, &old, mark, &attr);
     let row = InodeRow::new(attr.clone(), txn.ctx.begin(), history::first_writer(&txn.ctx));
-    extents.iter_mut().for_each(|extent| extent.begin = txn.ctx.begin());
     write::insert_extents(txn, row.content(), &extents, &[]);
     txn.rows.put(&inode_key(ino), &row);
     Ok(Outcome::Entry(attr))
@@ -66,18 +68,30 @@ pub(super) fn create_successor(
     Ok(created)
 }
 
-/// Reads a file's attributes and extents at a mark, within the row budget of one history read.
-fn read_source(txn: &mut Transaction, mark: &Mark, ino: Ino) -> Result<(Attr, Vec<ExtentRow>), Refusal> {
-    if !history::is_readable(txn, mark) {
-        return Err(Refusal::Stale);
-    }
+/// Reads a file's attributes, and the extents for a copy of it. A read at a mark has the row budget of one history read.
+pub(super) fn read_source(
+    txn: &mut Transaction,
+    mark: Option<&Mark>,
+    ino: Ino,
+) -> Result<(Attr, Vec<ExtentRow>), Refusal> {
+    let read = |txn: &mut Transaction| {
+        txn.results.reads_inode(ino);
+        let row = txn.inode(ino)?;
+        txn.results.reads_attr(&row.attr);
+        if txn.ctx.replay.as_ref().is_some_and(|replay| replay.is_concurrent_change(&row.begin)) {
+            return Err(Refusal::Overtaken);
+        }
+        let (extents, _) = txn.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_PIECES);
+        Ok((row.attr, extents))
+    };
     let (now, mut gaps) = (txn.ctx.now, Gaps::default());
-    let (attr, extents) = history::paged_past(txn, mark.at, Some(Paging::new(&mut gaps))).read(now, |past| {
-        let row = past.inode(ino)?;
-        let (extents, _) = past.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_PIECES);
-        Ok::<_, Refusal>((row.attr, extents))
-    })?;
+    let (attr, mut extents) = match mark {
+        Some(mark) if !history::is_readable(txn, mark) => return Err(Refusal::Stale),
+        Some(mark) => history::paged_past(txn, mark.at, Some(Paging::new(&mut gaps))).read(now, read)?,
+        None => read(txn)?,
+    };
+    extents.iter_mut().for_each(|extent| extent.begin = txn.ctx.begin());
     // Missing extents must not become holes.
     let is_complete = extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == attr.allocated;
-    if is_complete && !attr.has_xattrs { Ok((attr, extents)) } else { Err(Refusal::TooLarge) }
+    if is_complete { Ok((attr, extents)) } else { Err(Refusal::TooLarge) }
 }

@@ -114,7 +114,12 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
         View::Readlink { ino } => readlink(txn, *ino)?,
         View::Xattrs { ino } => xattrs(txn, *ino)?,
         View::Statfs => statfs(txn)?,
-        View::Extents { ino, from, limit } => return extents(txn, *ino, *from, *limit),
+        View::Extents { ino, from, limit } => return extents(txn, *ino, *from, *limit, true),
+        View::Layout { ino, from, limit } => {
+            let (layout, _) = extents(txn, *ino, *from, *limit, false)?;
+            txn.results.grants.clear();
+            layout
+        }
     };
     Ok((outcome, Bytes::new()))
 }
@@ -132,7 +137,7 @@ pub fn lookup_path(txn: &mut Transaction, path: &PathLookup, others: &dyn Others
         let kind = attr.kind;
         // A separate read of delegated content has its own way past a writer that stays busy.
         if is_last && kind == FileKind::File && path.extents > 0 && !others.has_delegation(&Lease::Content(attr.ino)) {
-            return extents(txn, attr.ino, 0, path.extents);
+            return extents(txn, attr.ino, 0, path.extents, true);
         }
         if is_last && kind != FileKind::Symlink {
             return Ok((Outcome::Entry(attr), Bytes::new()));
@@ -327,7 +332,13 @@ fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
     Ok(Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used })
 }
 
-fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
+fn extents(
+    txn: &mut Transaction,
+    ino: Ino,
+    from: u64,
+    limit: u32,
+    with_content: bool,
+) -> Result<(Outcome, Bytes), Refusal> {
     txn.results.reads_inode(ino);
     let row = super::write::file(txn, ino)?;
     let (content, attr) = (row.content(), row.attr);
@@ -352,6 +363,7 @@ fn extents(txn: &mut Transaction, ino: Ino, from: u64, limit: u32) -> Result<(Ou
     for row in rows {
         let inline = match carried.get(&row.chunk) {
             Some(place) => *place,
+            None if !with_content => None,
             None => {
                 let content = txn.rows.content(&row.chunk);
                 if payload.len() + content.as_ref().map_or(0, Bytes::len) > INLINE_BYTES {

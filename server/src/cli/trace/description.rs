@@ -79,6 +79,7 @@ impl Description {
                 Description::op(&envelope.request.op).with("from_mark", mark.id.0)
             }
             Extension::Folder(share) => Description::op(&envelope.request.op).with("folder_of", share.0),
+            Extension::Publish(_) => Description::op(&envelope.request.op).with("publish", true),
             Extension::Tmpfile => Description::op(&envelope.request.op).with("tmpfile", true),
             Extension::Whiteout { .. } => Description::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Description::op(&envelope.request.op).with("checked", true),
@@ -134,6 +135,7 @@ impl Description {
             View::Readlink { ino } => Description::new("readlink").with("ino", *ino),
             View::Xattrs { ino } => Description::new("xattrs").with("ino", *ino),
             View::Statfs => Description::new("statfs"),
+            View::Layout { ino, from, .. } => Description::new("layout").with("ino", *ino).with("from", *from),
             View::Extents { ino, from, limit } => {
                 Description::new("extents").with("ino", *ino).with("from", *from).with("limit", *limit)
             }

@@ -13,9 +13,11 @@ pub(super) fn inodes_read(view: &View) -> Option<&[Ino]> {
         | View::Readdir { dir, .. }
         | View::Fingerprints { dir, .. } => Some(slice::from_ref(dir)),
         View::Walk { dirs, .. } => Some(dirs),
-        View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
-            Some(slice::from_ref(ino))
-        }
+        View::Getattr { ino }
+        | View::Readlink { ino }
+        | View::Xattrs { ino }
+        | View::Extents { ino, .. }
+        | View::Layout { ino, .. } => Some(slice::from_ref(ino)),
         View::Statfs => None,
     }
 }

@@ -3,40 +3,51 @@
 //! The file keeps its inode, because a mount that has it open would go on appending to a replaced one. So an upload
 //! with more extents than one write takes is appended in parts.
 
-use super::{Overwrite, PRIVATE_MODE, Target, TemporaryFile, Uploaded, Uploader};
+use super::{Inherit, Overwrite, Target, TemporaryFile, Uploaded, Uploader};
 use crate::remote::ExtentPage;
 use crate::remote::session::SessionError;
 use crate::transfer::extents::end_of;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kfs_client::Request;
 use kfs_client::content::inline_piece;
 use kfs_client::reply::Extents;
 use proto::Ino;
-use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Refusal, Upload, View, WriteAt};
+use proto::message::{Attr, FallocateHow, FileKind, Op, Piece, Refusal, Upload, View, WriteAt};
 
 /// Leaves one piece of a write for a final zero.
 const MAX_PART_EXTENTS: u32 = Upload::MAX_PIECES as u32 - 1;
 
 impl Target {
-    /// The target to send an append with. It gets a private temporary file, and is no delta against the old content.
+    /// The target to send an append with, so that it is no delta against the old content.
     pub fn for_append(&self) -> Target {
-        let overwrite = Overwrite::Only(Expected::Absent);
-        Target { mode: PRIVATE_MODE, inherit: super::Inherit::Nothing, overwrite, ..self.clone() }
+        Target { inherit: Inherit::Nothing, ..self.clone() }
     }
 }
 
 impl Uploader {
     /// Appends what was sent to [`Target::for_append`], or publishes it if the file is missing.
     pub async fn append(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
-        let Uploaded::Stored(tail) = uploaded else { bail!("an append needs a temporary file") };
         let Some(old) = self.lookup(target.dir, target.name.clone()).await? else {
-            let target = Target { overwrite: Overwrite::Never, ..target.clone() };
-            return self.install(TemporaryFile { is_private: true, ..*tail }, &target).await;
+            return self.publish(uploaded, &Target { overwrite: Overwrite::Never, ..target.clone() }).await;
         };
-        let appended = self.append_file(&tail, &old).await;
-        tail.temporary.discard().await;
-        appended
+        match uploaded {
+            Uploaded::Buffered(plain) => self.append_small(&plain, old).await,
+            Uploaded::Stored(tail) => {
+                let appended = self.append_file(&tail, &old).await;
+                tail.temporary.discard().await;
+                appended
+            }
+        }
+    }
+
+    async fn append_small(&self, plain: &[u8], old: Attr) -> Result<Attr> {
+        ensure!(old.kind == FileKind::File, SessionError::Refused(Refusal::Conflict));
+        if plain.is_empty() {
+            return Ok(old);
+        }
+        let content = self.client.content().encrypt_now(plain)?;
+        self.write_at_end(old.ino, vec![inline_piece(&content, 0, plain.len() as u32, 0)], content.sealed).await
     }
 
     async fn append_file(&self, tail: &TemporaryFile, old: &Attr) -> Result<Attr> {
@@ -60,7 +71,6 @@ impl Uploader {
         Ok(part.file)
     }
 
-    /// One write, so concurrent appends do not overwrite each other.
     async fn append_part(&self, tail: &TemporaryFile, from: u64, ino: Ino) -> Result<Part> {
         let view = View::Extents { ino: tail.attr.ino, from, limit: MAX_PART_EXTENTS };
         let Extents { attr, extents, end: is_last } = self.view(view).await?;
@@ -79,6 +89,11 @@ impl Uploader {
         for piece in &mut pieces {
             piece.offset -= from;
         }
+        Ok(Part { file: self.write_at_end(ino, pieces, payload).await?, end, is_last })
+    }
+
+    /// One write, so concurrent appends do not overwrite each other.
+    async fn write_at_end(&self, ino: Ino, pieces: Vec<Piece>, payload: Bytes) -> Result<Attr> {
         let file = if pieces.is_empty() {
             self.attributes(ino).await?
         } else {
@@ -87,7 +102,7 @@ impl Uploader {
         };
         // The file was replaced or removed since the lookup.
         ensure!(file.nlink > 0, SessionError::Refused(Refusal::Conflict));
-        Ok(Part { file, end, is_last })
+        Ok(file)
     }
 }
 

@@ -1,25 +1,37 @@
-//! Fills a temporary file from another remote file, and publishes it like an upload.
+//! Copies a remote file. The server does that alone within a namespace, unless the file has many extents. Otherwise a
+//! temporary file is filled, and published like an upload.
 
-use super::{Inherit, PRIVATE_MODE, Target, TemporaryFile, Uploader};
+use super::{PRIVATE_MODE, Target, TemporaryFile, Uploader};
 use crate::remote::Entry;
 use crate::remote::session::SessionError;
 use anyhow::{Result, ensure};
+use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
-use proto::message::{Attr, AttrChange, FileKind, Range, Refusal};
+use proto::message::{Attr, AttrChange, FileKind, NewContent, Range, Refusal};
 
 impl Uploader {
     /// Publishes one whole version of `source`, or leaves the target as it is.
     pub async fn copy(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {
-        let is_private = target.inherit != Inherit::Nothing;
-        let mode = if is_private { PRIVATE_MODE } else { target.mode };
+        if source.attr.ino.namespace() == target.dir.namespace() {
+            let content = NewContent::Copy { ino: source.attr.ino, mark: source.tree.mark() };
+            match self.create_whole(target, content, Bytes::new()).await {
+                // After `Stale`, separate requests tell a missing source from a missing directory.
+                Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
+                copied => return Ok(copied.inspect(|attr| progress.inc(attr.allocated))?),
+            }
+        }
+        Box::pin(self.copy_in_parts(source, target, progress)).await
+    }
+
+    async fn copy_in_parts(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {
         let can_clone = !source.tree.is_past() && source.attr.ino.namespace() == target.dir.namespace();
         let _reservation = source.tree.reserve(source.attr.allocated).await;
         self.quota.check_small(self, source.attr.allocated).await?;
         let temporary = self.temporaries.reserve(target.dir, None);
         let fill = async {
-            let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
+            let attr = self.create(temporary.place(), FileKind::File, PRIVATE_MODE, None).await?;
             if can_clone && self.clone_file(&source.attr, attr.ino).await? {
                 progress.inc(source.attr.allocated);
                 return Ok((attr, None));
@@ -29,7 +41,7 @@ impl Uploader {
         };
         match fill.await {
             Ok((attr, size)) => {
-                self.install(TemporaryFile { temporary, attr, size, is_private, extents: Vec::new() }, target).await
+                self.install(TemporaryFile { temporary, attr, size, extents: Vec::new() }, target).await
             }
             Err(error) => {
                 temporary.discard().await;

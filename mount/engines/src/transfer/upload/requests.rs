@@ -1,6 +1,6 @@
 //! Single requests of uploads, with typed results.
 
-use super::Overwrite;
+use super::{Overwrite, Target};
 use crate::remote::new_inode;
 use crate::remote::session::SessionError;
 use bytes::Bytes;
@@ -8,7 +8,8 @@ use kfs_client::reply::{Renamed, ReplyType};
 use kfs_client::{Client, Request};
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    Attr, AttrChange, Expected, Extension, FileKind, NewInode, Op, Outcome, Range, Refusal, RenameHow, Upload, View,
+    Attr, AttrChange, Expected, Extension, FileKind, NewContent, NewInode, Op, Outcome, Publish, Range, Refusal,
+    RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
 
@@ -39,6 +40,44 @@ impl Requests {
         let rename = Upload::Rename { from_dir, from, to_dir, to, how };
         let check = if let Overwrite::Only(expected) = overwrite { Some(Extension::Checked(expected)) } else { None };
         Ok(self.ask::<Renamed>(Request::new(Op::Upload(rename)).with_modifier(check)).await?.moved)
+    }
+
+    /// Creates or replaces the target with all its content.
+    pub(super) async fn create_whole(
+        &self,
+        target: &Target,
+        content: NewContent,
+        payload: Bytes,
+    ) -> Result<Attr, SessionError> {
+        let new = new_inode(FileKind::File, target.mode);
+        self.send_publish(Upload::Create { dir: target.dir, name: target.name.clone(), new }, target, content, payload)
+            .await
+    }
+
+    /// Makes a complete temporary file the target.
+    pub(super) async fn rename_whole(
+        &self,
+        (from_dir, from): (Ino, Name),
+        target: &Target,
+    ) -> Result<Attr, SessionError> {
+        let rename =
+            Upload::Rename { from_dir, from, to_dir: target.dir, to: target.name.clone(), how: RenameHow::Replace };
+        self.send_publish(rename, target, NewContent::Temporary { mode: target.mode }, Bytes::new()).await
+    }
+
+    /// The request shares its record with those of other files.
+    async fn send_publish(
+        &self,
+        upload: Upload,
+        target: &Target,
+        content: NewContent,
+        payload: Bytes,
+    ) -> Result<Attr, SessionError> {
+        let publish = Publish { content, mtime: target.mtime, overwrite: target.overwrite, inherit: target.inherit };
+        let request =
+            Request::new(Op::Upload(upload)).with_modifier(Extension::Publish(Box::new(publish))).with_payload(payload);
+        let reply = self.client.requests().call_batched(request, &self.client.patience()).await?;
+        Ok(reply.typed::<Renamed>()?.outcome.moved)
     }
 
     pub async fn call_checked(&self, op: Op, expected: Expected) -> Result<Outcome, SessionError> {

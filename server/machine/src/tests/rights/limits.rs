@@ -3,7 +3,7 @@
 use super::*;
 use crate::{HistoryLimit, PolicyChange};
 
-/// What [`World::populate`] stores in each namespace: 4 bytes of content and 47 of attributes.
+/// The bytes that [`World::populate`] stores in each namespace: 4 of content and 47 of attributes.
 const USED: u32 = 51;
 const LIMIT: u32 = 1000;
 
