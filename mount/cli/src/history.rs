@@ -1,6 +1,5 @@
 //! The commands for versions, snapshots and retention.
 
-mod before_sharing;
 mod diff;
 mod manage;
 mod restore;

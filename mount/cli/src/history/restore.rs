@@ -1,6 +1,5 @@
 //! `kfs restore` and `kfs undelete`.
 
-use super::before_sharing;
 use crate::connection;
 use crate::location::Location;
 use crate::terminal::Terminal;
@@ -9,17 +8,15 @@ use kfs_base::consent::can_ask;
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_client::connect::Access;
-use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Step, Target};
+use kfs_engines::history::before_sharing::{PUBLISHES, list_published};
+use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::undelete;
 use kfs_engines::history::when::{self, Moment, version_id};
 use kfs_engines::remote::Tree;
-use kfs_engines::report::{Failures, Reporter};
+use kfs_engines::report::Reporter;
 use proto::message::{FileKind, When};
 use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};
-
-pub(super) const PUBLISHES: &str =
-    "these versions are from before the folder was shared, so this could publish private files";
 
 #[derive(clap::Args)]
 pub struct RestoreArgs {
@@ -54,7 +51,8 @@ enum Line {
     Undo(String),
 }
 
-type Output = RefCell<Vec<Line>>;
+/// The lines, each with the index of its path.
+type Output = RefCell<Vec<(usize, Line)>>;
 
 pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -> Result<()> {
     let location = Location::find(&access, &[path])?;
@@ -66,45 +64,31 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
             print_plan(home, &paths[0], &at, mode).await
         });
     }
-    for_each_path(location, mode, async |home, target, path, output| {
-        let source = Source::find(home, target.live, path, &at, target.reporter).await?;
-        confirm_publishing(target.live, path, &source, &at).await?;
-        restore_path(target, path, source, mode, output).await
-    })
-}
-
-pub fn undelete(args: &UndeleteArgs) -> Result<()> {
-    for_each_path(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, target, path, output| {
-        undelete::refuse_below_deleted_folder(target.live, path).await?;
-        let source = match undelete::find_source(target.live, path, args.recursive, target.reporter).await {
-            Err(error) => Some(before_sharing::find_source(home, target, path, error).await?),
-            Ok(source) => source,
-        };
-        let kind = source.as_ref().map_or(FileKind::Dir, |source| source.attr.kind);
-        if let Some(source) = source {
-            restore_path(target, path, source, Mode::Keep, output).await?;
-        }
-        // The path may have become the root of a share again.
-        let entered = if kind == FileKind::Symlink { home.enter(path).await? } else { target.live.clone() };
-        let is_directory = kind == FileKind::Dir || entered.root != target.live.root;
-        let target = Target { live: &entered, ..target };
-        if is_directory && args.recursive {
-            let count = undelete::refill(target, path).await?;
-            let text = format!("{count} deleted name{} below {}", if count == 1 { "" } else { "s" }, shown(path));
-            output.borrow_mut().push(Line::Restored(text));
-            let restore = async |path: &OsStr, source| restore_path(target, path, source, Mode::Keep, output).await;
-            before_sharing::refill(home, target, path, restore).await?;
-        } else if is_directory {
-            undelete::report_remaining(target, path).await?;
-        }
+    change(location, mode, async |home, paths, output| {
+        let path = &paths[0];
+        let live = &home.live.enter(path).await?;
+        let source = Source::find(home.live, live, path, &at, home.reporter).await?;
+        confirm_publishing(live, path, &source, &at, home.reporter).await?;
+        let text = format!("{} from version {}", shown(path), source.describe());
+        let undo = restore::run(Target { live, ..home }, path, source, mode).await?;
+        output.borrow_mut().push((0, Line::Restored(text)));
+        output.borrow_mut().extend(undo.map(|undo| (0, Line::Undo(version_id(&undo)))));
         Ok(())
     })
 }
 
-fn for_each_path(
+pub fn undelete(args: &UndeleteArgs) -> Result<()> {
+    let options = undelete::Options { recursive: args.recursive, can_ask: can_ask() };
+    change(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, paths, output| {
+        undelete::run(home, paths, options, |index, text| output.borrow_mut().push((index, Line::Restored(text)))).await
+    })
+}
+
+/// Runs `work` on the home, between the waits for a synced folder, and prints its lines in the order of the paths.
+fn change(
     location: Location,
     mode: Mode,
-    work: impl AsyncFn(&Tree, Target<'_>, &OsStr, &Output) -> Result<()>,
+    work: impl AsyncFnOnce(Target<'_>, &[OsString], &Output) -> Result<()>,
 ) -> Result<()> {
     let (leftovers, terminal) = (Leftovers::default(), Terminal::default());
     let (sync, output) = (location.folder_sync(), Output::default());
@@ -114,18 +98,14 @@ fn for_each_path(
             Mode::Keep => sync.before_reading(paths, &terminal).await?,
             Mode::Replace | Mode::Exact => sync.before_replacing(paths, &terminal).await?,
         }
-        let failures = Failures::new(&terminal);
-        for path in paths {
-            let Some(live) = &failures.check(home.enter(path).await)? else { continue };
-            failures
-                .check(work(home, Target { live, leftovers: &leftovers, reporter: &terminal }, path, &output).await)?;
-        }
-        failures.finish()?;
+        work(Target { live: home, leftovers: &leftovers, reporter: &terminal }, paths, &output).await?;
         is_everywhere = sync.after_restoring(paths, &terminal).await?;
         Ok(())
     };
     let result = connection::change_with_cleanup(location, work, async || leftovers.remove(&terminal).await);
-    for line in output.take() {
+    let mut lines = output.take();
+    lines.sort_by_key(|(index, _)| *index);
+    for (_, line) in lines {
         match line {
             Line::Restored(text) => outln!("restored {text}{}", if is_everywhere { "" } else { " on the server" })?,
             Line::Undo(id) => outln!("the state before this restore is version {id}")?,
@@ -136,7 +116,13 @@ fn for_each_path(
 
 /// Asks before restoring a directory from before sharing, which may hold files that were deleted to hide them from
 /// members.
-async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Moment) -> Result<()> {
+async fn confirm_publishing(
+    live: &Tree,
+    path: &OsStr,
+    source: &Source,
+    at: &Moment,
+    reporter: &dyn Reporter,
+) -> Result<()> {
     // A script consents by naming the exact version. A snapshot counts only if the path shows that a share is meant.
     let is_consent = match at.readings() {
         [.., When::Time(_)] => false,
@@ -149,26 +135,9 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
     if !source.is_before_sharing() && !source.has_unshared_folder(live, path).await? {
         return Ok(());
     }
-    list_published(live, path, source).await?;
+    list_published(live, path, source, reporter).await?;
     let remedy = format!("to confirm that, pass --at with the id of version {}", source.describe());
-    Terminal::default().confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")
-}
-
-/// Prints the paths that a restore from before sharing would reveal to members.
-pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -> Result<()> {
-    restore::plan(live, path, source, Mode::Replace, &Terminal::default(), |step, path| {
-        kfs_base::errln!("{:<8} {}", verb(step), shown(path));
-        Ok(())
-    })
-    .await
-}
-
-async fn restore_path(target: Target<'_>, path: &OsStr, source: Source, mode: Mode, output: &Output) -> Result<()> {
-    let version = source.describe();
-    let undo = restore::run(target, path, source, mode).await?;
-    output.borrow_mut().push(Line::Restored(format!("{} from version {version}", shown(path))));
-    output.borrow_mut().extend(undo.map(|undo| Line::Undo(version_id(&undo))));
-    Ok(())
+    reporter.confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")
 }
 
 async fn print_plan(home: &Tree, path: &OsStr, at: &Moment, mode: Mode) -> Result<()> {
@@ -176,16 +145,7 @@ async fn print_plan(home: &Tree, path: &OsStr, at: &Moment, mode: Mode) -> Resul
     let source = Source::find(home, &tree, path, at, &Terminal::default()).await?;
     kfs_base::errln!("kfs: dry run: restoring {} from version {}", shown(path), source.describe());
     restore::plan(&tree, path, &source, mode, &Terminal::default(), |step, path| {
-        Ok(outln!("{:<8} {}", verb(step), shown(path))?)
+        Ok(outln!("{:<8} {}", step.verb(), shown(path))?)
     })
     .await
-}
-
-fn verb(step: Step) -> &'static str {
-    match step {
-        Step::Create => "create",
-        Step::Replace => "replace",
-        Step::Delete => "delete",
-        Step::Skip => "skip",
-    }
 }

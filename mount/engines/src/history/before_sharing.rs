@@ -3,17 +3,20 @@
 //! They are in the history of the user who shared it. A name that the share has, or has had, hides an earlier one.
 
 use super::deleted::{self, Directory, FormerNames};
-use super::restore::Source;
+use super::restore::{self, Mode, Source};
 use super::undelete::{JOURNAL_SUFFIXES, source_of};
 use super::{is_internal, original, versions};
 use crate::remote::{RemoteError, Tree, Visited, child, gather};
-use crate::report::{Reporter, Work};
+use crate::report::{Reporter, Silent, Work};
 use anyhow::Result;
 use indicatif::ProgressBar;
+use kfs_base::escape::shown;
 use proto::Name;
 use proto::message::{Attr, FileKind, HistoryRequest, Mark, Version, When};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+
+pub const PUBLISHES: &str = "these versions are from before the folder was shared, so this could publish private files";
 
 /// The folder that a share was made from.
 pub struct OriginalFolder<'a> {
@@ -45,6 +48,16 @@ pub async fn list_deleted(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Vec<
     all.extend(folder.list(&dir, None).await?.deleted);
     all.sort_by(|(a, _), (b, _)| a.cmp(b));
     Ok(all)
+}
+
+/// Reports the paths that a restore from before sharing would reveal to members.
+pub async fn list_published(live: &Tree, path: &OsStr, source: &Source, reporter: &dyn Reporter) -> Result<()> {
+    // The plan reports while it has suspended its progress bar, so that bar must not be the reporter's.
+    restore::plan(live, path, source, Mode::Replace, &Silent, |step, path| {
+        reporter.notice(format!("{:<8} {}", step.verb(), shown(path)));
+        Ok(())
+    })
+    .await
 }
 
 impl<'a> OriginalFolder<'a> {

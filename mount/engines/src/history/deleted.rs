@@ -4,12 +4,18 @@
 
 use super::is_internal;
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, child, no_directory};
+use crate::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, child, no_directory};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kfs_base::mutex::lock;
 use kfs_client::reply::HistoryPage;
-use proto::message::{Attr, FileKind, FormerEntry, HistoryRequest, Version};
+use proto::message::{Attr, FileKind, FormerEntry, HistoryRequest, Mark, Version};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::sync::Mutex;
+
+/// Small, because a walk lists many directories at once.
+const PREDECESSORS_IN_FLIGHT: usize = 8;
 
 /// The directories that have had one path.
 pub struct Directory {
@@ -40,13 +46,34 @@ pub async fn list(tree: &Tree, path: &OsStr) -> anyhow::Result<Vec<(Name, Versio
 impl Directory {
     /// Follows `names` from the root of the tree that holds `path`.
     pub async fn open(tree: &Tree, path: &OsStr, names: &[Name]) -> Result<Directory, RemoteError> {
-        let mut dir = Directory { path: tree.root_path(path)?, live: Some(tree.root), predecessors: BTreeSet::new() };
-        for name in names {
-            let path = child(&dir.path, name);
-            let (mut former, current) = tokio::try_join!(dir.former_names(tree, Some(name)), tree.find(&path))?;
-            dir = former.directory(path, name, current.as_ref());
+        Ok(Directory::along(tree, path, names).await?.pop().expect("the root is always there"))
+    }
+
+    /// The root, and the directory that each of `names` leads to. Only predecessors cost a round trip per level.
+    pub(super) async fn along(tree: &Tree, path: &OsStr, names: &[Name]) -> Result<Vec<Directory>, RemoteError> {
+        let entries = tree.entries_along(names).await.map_err(RemoteError::call(path))?;
+        let below = entries.iter().filter(|attr| attr.kind == FileKind::Dir).map(|attr| attr.ino);
+        let live = Vec::from_iter([tree.root].into_iter().chain(below));
+        let searches = Vec::from_iter(live.iter().zip(names).map(|(dir, name)| deleted_as(tree, vec![*dir], name)));
+        let in_live: Result<Vec<_>, _> = stream::iter(searches).buffered(VISITS_IN_FLIGHT).try_collect().await;
+        let mut in_live = in_live.map_err(RemoteError::call(path))?.into_iter();
+
+        let root = Directory { path: tree.root_path(path)?, live: Some(tree.root), predecessors: BTreeSet::new() };
+        let mut all = vec![root];
+        for (depth, name) in names.iter().enumerate() {
+            let parent = &all[depth];
+            let earlier = Vec::from_iter(parent.predecessors.iter().copied());
+            let mut predecessors = deleted_as(tree, earlier, name).await.map_err(RemoteError::call(path))?;
+            predecessors.extend(in_live.next().unwrap_or_default());
+            let path = child(&parent.path, name);
+            all.push(Directory { path, live: live.get(depth + 1).copied(), predecessors });
         }
-        Ok(dir)
+        Ok(all)
+    }
+
+    /// The directory `ino` at `path`, without its predecessors.
+    pub(super) fn only(path: &OsStr, ino: Ino) -> Directory {
+        Directory { path: path.to_owned(), live: Some(ino), predecessors: BTreeSet::new() }
     }
 
     pub fn has_existed(&self) -> bool {
@@ -71,17 +98,15 @@ impl Directory {
         Ok(names)
     }
 
-    /// Visits the deleted and renamed entries of every directory that has had this path.
+    /// Visits the deleted and renamed entries of every directory that has had this path, in no order.
     pub async fn each_former(
         &self,
         tree: &Tree,
         name: Option<&Name>,
-        mut visit: impl FnMut(FormerEntry),
+        visit: impl FnMut(FormerEntry),
     ) -> Result<(), RemoteError> {
-        for &dir in self.live.iter().chain(&self.predecessors) {
-            each_former(tree, dir, name, &mut visit).await.map_err(RemoteError::call(&self.path))?;
-        }
-        Ok(())
+        let dirs = Vec::from_iter(self.live.iter().chain(&self.predecessors).copied());
+        each_former_in(tree, dirs, name, visit).await.map_err(RemoteError::call(&self.path))
     }
 }
 
@@ -90,6 +115,12 @@ impl FormerNames {
     pub fn deleted(&self, current: &BTreeMap<Name, Attr>) -> Vec<(Name, Version)> {
         let deleted = self.latest.values().filter(|entry| !entry.was_renamed && !current.contains_key(&entry.name));
         deleted.map(|entry| (entry.name.clone(), entry.version.clone())).collect()
+    }
+
+    /// The last mark that shows one of the entries, unless those that it shows were all renamed.
+    pub(super) fn before_last_deletion(&self) -> Option<Mark> {
+        let last = self.latest.values().max_by_key(|entry| (entry.version.last.at, !entry.was_renamed))?;
+        (!last.was_renamed).then_some(last.version.last)
     }
 
     pub fn contains(&self, name: &Name) -> bool {
@@ -125,6 +156,25 @@ impl FormerNames {
             self.latest.insert(entry.name.clone(), entry);
         }
     }
+}
+
+/// The directories called `name` that were deleted from `dirs`.
+async fn deleted_as(tree: &Tree, dirs: Vec<Ino>, name: &Name) -> Result<BTreeSet<Ino>, SessionError> {
+    let mut names = FormerNames::default();
+    each_former_in(tree, dirs, Some(name), |entry| names.add(entry)).await?;
+    Ok(names.directories.remove(name).unwrap_or_default())
+}
+
+/// [`each_former`] for several directories at once.
+async fn each_former_in(
+    tree: &Tree,
+    dirs: Vec<Ino>,
+    name: Option<&Name>,
+    visit: impl FnMut(FormerEntry),
+) -> Result<(), SessionError> {
+    let visit = &Mutex::new(visit);
+    let list = |dir: Ino| each_former(tree, dir, name, move |entry| (*lock(visit))(entry));
+    stream::iter(dirs).map(list).buffer_unordered(PREDECESSORS_IN_FLIGHT).try_collect().await
 }
 
 /// Visits the deleted and renamed entries of the directory `dir`: all, or only those called `name`.

@@ -5,18 +5,19 @@
 //! It then confirms its choice in the directories that have changed since: the chosen mark shows everything that a
 //! later one does.
 
-use super::deleted::each_former;
+use super::deleted::{self, each_former};
 use super::renames::previous_mark;
 use super::{is_internal, versions};
 use crate::remote::{RemoteError, Tree, Visited, pipeline, walk};
 use anyhow::Result;
 use indicatif::ProgressBar;
-use proto::message::{Attr, FileKind, Listing, Mark, MarkId, Op, View};
+use proto::message::{Attr, FileKind, Listing, Mark, MarkId, Op, Version, View};
 use proto::{Ino, Name, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 
-/// Removals at most this many seconds apart belong to one deletion.
+/// Removals at most this many seconds apart belong to one deletion. After a longer pause, the earlier ones may have been
+/// meant, so undelete only names them.
 const MAX_GAP_SECS: i64 = 5;
 /// The longest time from emptying a share to removing its folder. An interrupted sync removes the folder late.
 const MAX_FOLDER_GAP_SECS: i64 = 3600;
@@ -29,8 +30,7 @@ pub async fn mark_in_share(share: &Tree, path: &OsStr, linked: Mark) -> Result<M
     let now = share.session.mark_now().await?;
     let mut emptied = None;
     for state in versions::of_path(share, path).await?.iter().rev().take(MAX_STATES) {
-        let first = View::Readdir { dir: share.root, after: None, limit: 1 };
-        if share.at(state.first).ask::<Listing>(path, Op::View(first)).await?.entries.is_empty() {
+        if is_empty(&share.at(state.first), path, share.root).await? {
             emptied = Some(state.first);
         } else if emptied.is_some() || state.first.time < linked.time {
             break;
@@ -42,6 +42,21 @@ pub async fn mark_in_share(share: &Tree, path: &OsStr, linked: Mark) -> Result<M
     let Some(last) = previous_mark(share, path, emptied).await? else { return Ok(now) };
     let root = share.at(last).resolve(path).await?;
     mark_before(share, path, root, last, &ProgressBar::hidden()).await
+}
+
+/// If the directory is empty because of a removal: the last mark before that ended, and the directory then.
+pub async fn last_filled(tree: &Tree, path: &OsStr, dir: Ino) -> Result<Option<Version>> {
+    if !is_empty(tree, path, dir).await? {
+        return Ok(None);
+    }
+    let last = deleted::Directory::only(path, dir).former_names(tree, None).await?.before_last_deletion();
+    let Some(last) = last.filter(|mark| mark.id != MarkId::LEGACY) else { return Ok(None) };
+    Ok(tree.at(last).linked_inode(path, dir).await?.map(|attr| Version::new(last, last, attr)))
+}
+
+async fn is_empty(tree: &Tree, path: &OsStr, dir: Ino) -> Result<bool> {
+    let first = View::Readdir { dir, after: None, limit: 1 };
+    Ok(tree.ask::<Listing>(path, Op::View(first)).await?.entries.is_empty())
 }
 
 /// Finds the mark before the removals, going back from `last` for as long as the directory only lost entries. `top` is

@@ -120,7 +120,7 @@ pub async fn elsewhere(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment
     Ok((had_share && past.kind_at(path).await?.is_some()).then_some((past, mark)))
 }
 
-/// What WHEN means in `live`. In a share of the user's, the name of a home's snapshot selects its part.
+/// The moment that WHEN selects in `live`. In a share of the user's, the name of a home's snapshot selects its part.
 async fn in_tree(home: &Tree, live: &Tree, at: &Moment) -> Result<Moment> {
     let is_name = live.root != home.root && matches!(at.readings(), [When::Snapshot(_), ..]);
     if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace()) {

@@ -12,17 +12,16 @@ mod plan;
 mod progress;
 mod prune;
 mod schedule;
+mod top;
 
 pub use crossing::move_across;
 pub(super) use entry::Entry;
 pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};
 
-use super::deleted::Directory;
 use super::when::{Moment, describe, version_id};
 use super::{original, past, renames};
-use crate::remote::place::{is_link_target, lookup, may_link_to_share};
-use crate::remote::{self, RemoteError, Tree, child, no_directory, pipeline};
+use crate::remote::{self, RemoteError, Tree, pipeline};
 use crate::report::{Failures, Reporter};
 use anyhow::{Context, Result, ensure};
 use entry::Restorer;
@@ -31,6 +30,7 @@ use progress::Progress;
 use proto::message::{Attr, FileKind, Mark, Op, SessionOp, ShareInfo, When};
 use prune::Candidate;
 use std::ffi::OsStr;
+use top::top_entry;
 
 /// What a restore may do to existing names.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +39,17 @@ pub enum Mode {
     Replace,
     /// Also deletes what the source lacks.
     Exact,
+}
+
+impl Step {
+    pub fn verb(self) -> &'static str {
+        match self {
+            Step::Create => "create",
+            Step::Replace => "replace",
+            Step::Delete => "delete",
+            Step::Skip => "skip",
+        }
+    }
 }
 
 /// The settings that all restores of one command share.
@@ -70,9 +81,12 @@ impl Source {
         ensure!(past::elsewhere(home, live, paths, at).await?.is_none(), folders::was_elsewhere(path));
         let (tree, mark) = past::select(home, live, paths, at, reporter).await?;
         // A folder at the path itself stays a link here, so that it can return as the share's folder.
-        let tree = tree.enter_parent(path).await?;
+        let (entered, found) = tokio::join!(tree.enter_parent(path), tree.find(path));
+        let entered = entered?;
+        let found = if entered.entrance() == tree.entrance() { found } else { entered.find(path).await };
+        let tree = entered;
         let missing = || format!("{} did not exist in version {}; see `kfs versions`", shown(path), describe(&mark));
-        let attr = tree.find(path).await?.with_context(missing)?;
+        let attr = found?.with_context(missing)?;
         let (mark, in_shares) = (tree.mark().unwrap_or(mark), tree.in_shares());
         let original = (tree.root.namespace() != live.root.namespace()).then_some(tree);
         let source = Source { mark, attr, original, in_shares };
@@ -116,10 +130,18 @@ impl Source {
 
 /// Restores `path` from `source`. Returns the mark that undoes the restore, if the path existed.
 pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -> Result<Option<Mark>> {
-    refuse_dead_link(target.live, path).await?;
     let unchanged = || format!("cannot restore {}; nothing was changed", shown(path));
-    let parts = Box::pin(folders::prepare(target, path, &source, mode)).await.with_context(unchanged)?;
-    let undo = hold::take(&target.live.session, Some(&source), mode).await.with_context(unchanged)?;
+    let (place, parts) =
+        tokio::join!(top::existing_place(target.live, path), Box::pin(folders::prepare(target, path, &source, mode)));
+    let place = place?.filter(|_| source.attr.kind != FileKind::Dir);
+    let parts = parts.with_context(unchanged)?;
+    let sweep = async {
+        let Some((dir, name)) = &place else { return Ok(()) };
+        target.leftovers.sweep(target.live, *dir, name).await
+    };
+    let (undo, swept) = tokio::join!(hold::take(&target.live.session, Some(&source), mode), sweep);
+    let undo = undo.with_context(unchanged)?;
+    swept.with_context(unchanged)?;
     let retry = match parts.is_empty() && (source.original.is_none() || source.is_before_sharing()) {
         true => format!("with --at {}", original::qualify(version_id(&source.mark), source.is_before_sharing())),
         // No id selects the same state of the shares.
@@ -128,9 +150,9 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
     let restored = async {
         let mut batch = Batch::new(target, mode, undo);
         batch.restorer.original.clone_from(&source.original);
-        let top = top_entry(&batch.restorer, path, source).await?;
+        let top = top_entry(target.live, path, source).await?;
         let existed = top.current.is_some();
-        if top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
+        if mode != Mode::Keep && top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
             // Print the undo id now, in case the restore is killed.
             target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
         }
@@ -161,24 +183,6 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
             "{path} is not fully restored (restore it {retry} to finish, or with --at {undo} to go back)"
         ))
     })
-}
-
-/// Fails if `path` crosses a link to a deleted or inaccessible share. The caller has already followed any working link.
-async fn refuse_dead_link(live: &Tree, path: &OsStr) -> Result<()> {
-    let (mut reached, mut dir) = (live.root_path(path)?, live.root);
-    for name in live.names(path)? {
-        let Some(attr) = lookup(&live.session, dir, &name).await? else { break };
-        (reached, dir) = (child(&reached, &name), attr.ino);
-        ensure!(
-            !(may_link_to_share(&attr) && is_link_target(&live.readlink(attr.ino).await?)),
-            "{} links to a share that you no longer have; remove the link with `kfs rm`, then try again",
-            shown(&reached)
-        );
-        if attr.kind != FileKind::Dir {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// Restores entries and counts their failures.
@@ -214,45 +218,4 @@ impl<'a> Batch<'a> {
         self.restorer.live.call(path, Op::Session(SessionOp::Sync)).await?;
         self.progress.finish()
     }
-}
-
-/// The entry for `path`, after recreating its missing parents.
-async fn top_entry(
-    restorer: &Restorer<'_>,
-    path: &OsStr,
-    Source { mark, attr, .. }: Source,
-) -> Result<Entry, RemoteError> {
-    let live = restorer.live;
-    let (mut reached, mut place) = (live.root_path(path)?, None);
-    for name in live.names(path)? {
-        let dir = match live.find(&reached).await? {
-            Some(current) => current.ino,
-            None => {
-                let old = missing_parent(restorer, &reached, mark).await?;
-                if old.kind != FileKind::Dir {
-                    return Err(no_directory(&reached));
-                }
-                let parent = Entry { path: reached.clone(), place, mark, old, current: None };
-                let dir = restorer.directory(&parent).await?;
-                restorer.finish_directory(&parent, dir).await?;
-                dir
-            }
-        };
-        (reached, place) = (child(&reached, &name), Some((dir, name)));
-    }
-    if let Some((dir, name)) = place.as_ref().filter(|_| attr.kind != FileKind::Dir) {
-        restorer.leftovers.sweep(live, *dir, name).await?;
-    }
-    Ok(Entry { current: live.find(&reached).await?, path: reached, place, mark, old: attr })
-}
-
-/// The directory to recreate at `path`. It had another path at `mark` if a directory above it was renamed since.
-async fn missing_parent(restorer: &Restorer<'_>, path: &OsStr, mark: Mark) -> Result<Attr, RemoteError> {
-    let (live, past) = (restorer.live, restorer.past(mark));
-    if restorer.original.is_none()
-        && let Some(deleted) = Directory::open(live, path, &live.names(path)?).await?.predecessor_in(&past).await?
-    {
-        return Ok(deleted);
-    }
-    past.resolve(path).await
 }

@@ -6,12 +6,12 @@
 use super::original;
 use super::when::{Moment, part_name};
 use crate::remote::Tree;
-use crate::remote::place::path_of;
+use crate::remote::place::{is_own, path_of};
 use crate::remote::session::{Session, SessionError};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
-use proto::message::{HistoryRequest, Mark, Op, Refusal, Role, SessionOp, ShareInfo, Snapshot, When};
+use proto::message::{HistoryRequest, Mark, Op, Refusal, SessionOp, ShareInfo, Snapshot, When};
 
 const SHARES_IN_FLIGHT: usize = 8;
 
@@ -98,7 +98,7 @@ pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<Strin
 /// The finished shares that the user owns. Empty if the tree is itself a share.
 pub async fn owned_shares(tree: &Tree) -> Result<Vec<ShareInfo>, SessionError> {
     let mut shares = if tree.root.namespace().is_share() { Vec::new() } else { tree.session.shares().await? };
-    shares.retain(|share| share.is_committed && share.role == Some(Role::Owner));
+    shares.retain(is_own);
     Ok(shares)
 }
 

@@ -1,10 +1,15 @@
 //! Chooses what `kfs undelete` brings back, and from which marks.
 
-use super::deleted::{self, Directory};
+mod command;
+mod remaining;
+
+pub use command::{Options, run};
+
+use super::deleted::Directory;
 use super::restore::{Batch, Entry, Mode, Source, Target, folders};
 use super::{emptying, versions};
-use crate::remote::place::lookup;
-use crate::remote::{Advised, Tree, Visited, child, is_connection_failure, names, walk};
+use crate::remote::place::{lookup, may_link_to_share};
+use crate::remote::{Advised, Fetch, RemoteError, Tree, Visited, child, is_connection_failure, names, path_of, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
@@ -40,62 +45,71 @@ enum Finding {
 }
 
 /// Fails if `path` is below a deleted shared folder. There the home's history has only the files from before sharing.
-pub async fn refuse_below_deleted_folder(tree: &Tree, path: &OsStr) -> Result<()> {
+async fn refuse_below_deleted_folder(tree: &Tree, path: &OsStr) -> Result<()> {
     if tree.root.namespace().is_share() {
         return Ok(());
     }
-    let (mut above, mut names) = (tree.root_path(path)?, tree.names(path)?);
-    names.pop();
-    for name in names {
-        above = child(&above, &name);
-        if tree.find(&above).await?.is_none()
-            && let Some(last) = versions::of_path(tree, &above).await?.pop()
-        {
+    let mut parents = names(path)?;
+    parents.pop();
+    let descend =
+        async |tree: &Tree| tree.descend(tree.root, &parents, Fetch::Attributes).await.map_err(RemoteError::call(path));
+    let mut depth = parents.len() - descend(tree).await?.missing;
+    while depth < parents.len() {
+        depth += 1;
+        let Some(Version { last, mut attr, .. }) = versions::of_path(tree, &path_of(&parents[..depth])).await?.pop()
+        else {
+            break;
+        };
+        let past = tree.at(last);
+        // The last mark that shows a directory is also the last for the names that it shows below it.
+        if attr.kind == FileKind::Dir {
+            let found = descend(&past).await?;
+            depth = depth.max(parents.len() - found.missing);
+            attr = found.last.unwrap_or(attr);
+        }
+        if may_link_to_share(&attr) {
+            let link = path_of(&parents[..depth]);
             ensure!(
-                tree.at(last.last).folder_of(&above, &last.attr).await?.is_none(),
+                past.folder_of(&link, &attr).await?.is_none(),
                 "{} was in a shared folder that is gone; run `kfs undelete {}` first",
                 shown(path),
-                quoted(&above)
+                quoted(&link)
             );
         }
     }
     Ok(())
 }
 
-/// The last version of a deleted path. `None` for an existing directory that is to be refilled.
+/// The state of a path before it was deleted or emptied. `None` for an existing directory that is to be refilled.
 pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool, reporter: &dyn Reporter) -> Result<Option<Source>> {
-    if let Some(current) = tree.at(tree.session.mark_now().await?).find(path).await? {
-        let advice = match current.kind {
-            FileKind::Dir if refills => return Ok(None),
-            FileKind::Dir => "`kfs undelete -r` brings back what was deleted in it",
-            _ => "see `kfs versions` and `kfs restore`",
-        };
-        bail!("{} exists, and undelete never overwrites; {advice}", shown(path));
-    }
-    let mut candidates = Vec::from_iter(versions::of_path(tree, path).await?.pop());
-    // The name may have been deleted before its directory was renamed.
-    if let Some((name, parents)) = tree.names(path)?.split_last() {
-        let former = Directory::open(tree, path, parents).await?.former_names(tree, Some(name)).await?;
-        candidates.extend(former.deleted(&BTreeMap::new()).into_iter().map(|(_, version)| version));
-    }
-    match candidates.into_iter().max_by_key(|version| version.last.at) {
-        Some(version) => {
-            Ok(Some(source_of(tree, path, version, &reporter.progress(Work::Entries("searching"))).await?))
+    let find = async { anyhow::Ok(tree.find(path).await?) };
+    let (current, deleted) = tokio::try_join!(find, last_version(tree, path))?;
+    let progress = reporter.progress(Work::Entries("searching"));
+    let advice = match (current, deleted) {
+        (None, Some(version)) => return Ok(Some(source_of(tree, path, version, &progress).await?)),
+        (None, None) => return Err(versions::not_in_history(tree, path).await),
+        (Some(Attr { kind: FileKind::Dir, .. }), _) if refills => return Ok(None),
+        (Some(Attr { kind: FileKind::Dir, ino, mode, uid, gid, rights, .. }), _) => {
+            if let Some(version) = emptying::last_filled(tree, path, ino).await? {
+                let Source { mark, attr, .. } = source_of(tree, path, version, &progress).await?;
+                // The directory itself was not deleted, so its permissions stay.
+                return Ok(Some(Source::new(mark, Attr { mode, uid, gid, rights, ..attr })));
+            }
+            "`kfs undelete -r` brings back what was deleted in it"
         }
-        None => Err(versions::not_in_history(tree, path).await),
-    }
+        (Some(_), _) => "see `kfs versions` and `kfs restore`",
+    };
+    bail!("{} exists, and undelete never overwrites; {advice}", shown(path))
 }
 
-/// Tells the user if an undeleted directory still has deleted names.
-pub async fn report_remaining(Target { live, reporter, .. }: Target<'_>, path: &OsStr) -> Result<()> {
-    let count = deleted::list(live, path).await?.len();
-    if count > 0 {
-        reporter.notice(format!(
-            "{} has names that were deleted earlier ({count}); see `kfs ls --deleted` and `kfs undelete -r`",
-            shown(path)
-        ));
-    }
-    Ok(())
+async fn last_version(tree: &Tree, path: &OsStr) -> Result<Option<Version>> {
+    let names = tree.names(path)?;
+    let Some((name, parents)) = names.split_last() else { return Ok(None) };
+    // The name may have been deleted before its directory was renamed.
+    let in_parent = async { Directory::open(tree, path, parents).await?.former_names(tree, Some(name)).await };
+    let (mut at_path, in_parent) = tokio::try_join!(versions::of_path(tree, path), in_parent)?;
+    let in_parent = in_parent.deleted(&BTreeMap::new()).into_iter().map(|(_, version)| version);
+    Ok(at_path.pop().into_iter().chain(in_parent).max_by_key(|version| version.last.at))
 }
 
 /// Brings back the deleted names in a directory and below it. Returns their number.
@@ -134,9 +148,9 @@ pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
     let mut count = refilled.await.map_err(|error| unfinished(error, path))?;
     for (path, id) in shared {
         if tree.find(&path).await?.is_none() {
-            let shares = tree.own_shares().await?;
             // A folder that is elsewhere now has only moved.
-            let Some(share) = shares.iter().find(|it| it.namespace == id && folders::is_vacant(it)) else { continue };
+            let mut vacant = tree.own_shares().await?.into_iter().filter(|it| it.folder.link().is_none());
+            let Some(share) = &vacant.find(|it| it.namespace == id) else { continue };
             folders::create(tree, &path, share).await?;
             count += 1;
         }

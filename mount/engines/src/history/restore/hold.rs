@@ -8,9 +8,10 @@ use proto::message::{FileKind, HistoryRequest, Mark, Op, Refusal, SessionOp};
 /// Holds the source, if there is one, and the current tree against expiry. Returns the mark of the current tree.
 pub async fn take(session: &Session, source: Option<&Source>, mode: Mode) -> Result<Mark> {
     let Some(source) = source else { return hold(session, session.mark_now().await?).await };
-    // Undeleting a file is atomic and replaces nothing, so it needs no hold. Many holds would evict those of restores.
+    // Undeleting a file is atomic and replaces nothing, so it needs no hold, and any mark serves as its undo state.
+    // Many holds would evict those of restores.
     if mode == Mode::Keep && source.attr.kind != FileKind::Dir {
-        return Ok(session.mark_now().await?);
+        return Ok(source.mark);
     }
     let Some(original) = &source.original else { return hold(session, source.mark).await };
     let undo = hold(session, session.mark_now().await?).await?;

@@ -15,6 +15,9 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most pages to search for leftovers, so that restoring one file does not list all of a huge directory.
 const SWEPT_PAGES: usize = 16;
 const PAGE_ENTRIES: u32 = 1000;
+/// The first page is small, because a command sweeps many directories at once.
+const FIRST_PAGE_ENTRIES: u32 = 128;
+const PAGE_BYTES: u64 = 512 << 10;
 
 pub fn is_leftover(name: &Name) -> bool {
     let id = name.as_bytes().strip_prefix(RESTORE_PREFIX.as_bytes());
@@ -67,8 +70,10 @@ impl Leftovers {
     pub async fn sweep(&self, live: &Tree, dir: Ino, target: &Name) -> Result<(), RemoteError> {
         let (pages, mut after) = (if self.swept.borrow_mut().insert(dir) { SWEPT_PAGES } else { 0 }, None);
         let prefix = prefix_for(target);
-        for _ in 0..pages {
-            let view = Op::View(View::Readdir { dir, after, limit: PAGE_ENTRIES });
+        for number in 0..pages {
+            let _reservation = if number > 0 { Some(live.reserve(PAGE_BYTES).await) } else { None };
+            let limit = if number > 0 { PAGE_ENTRIES } else { FIRST_PAGE_ENTRIES };
+            let view = Op::View(View::Readdir { dir, after, limit });
             let page: Listing = live.ask(OsStr::new("(directory)"), view).await?;
             let names = page.entries.iter().map(|entry| &entry.name);
             self.discard(&live.session, dir, names.filter(|name| name.as_bytes().starts_with(prefix.as_bytes()))).await;
