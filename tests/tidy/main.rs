@@ -319,11 +319,14 @@ fn filesystem_components_export_no_mutex_guard() {
 }
 
 /// The modules of `mount/engines`, and the modules that each may use.
-const ENGINES: [(&str, &[&str]); 5] = [
-    ("shares", &["history", "transfer", "remote", "report"]),
+const ENGINES: [(&str, &[&str]); 8] = [
+    ("shares", &["history", "transfer", "arguments", "remote", "report"]),
+    ("moves", &["history", "arguments", "remote", "report"]),
+    ("concatenate", &["transfer", "remote", "report"]),
     ("watch", &["history", "remote"]),
-    ("history", &["remote", "report"]),
-    ("transfer", &["remote", "report"]),
+    ("history", &["arguments", "remote", "report"]),
+    ("transfer", &["arguments", "remote", "report"]),
+    ("arguments", &["remote"]),
     ("remote", &[]),
 ];
 

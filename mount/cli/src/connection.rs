@@ -8,10 +8,11 @@ use kfs_base::escape::shown;
 use kfs_client::LossMark;
 use kfs_client::connect::{Access, load_config};
 use kfs_config::Config;
-use kfs_engines::remote::{Remote, Tree};
+use kfs_engines::remote::{Remote, Tree, check_length};
 use kfs_engines::transfer::Uploaders;
 use kfs_sys::signals::Signals;
 use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Connects, runs `work` with the user's tree and the arguments' remote paths, and disconnects.
@@ -55,6 +56,7 @@ pub fn with_config(
     intent: Intent,
     work: impl AsyncFnOnce(&Remote) -> Result<()>,
 ) -> Result<()> {
+    paths.iter().try_for_each(|path| check_length(path))?;
     let work = async |remote: &Remote, _: &Uploaders| {
         check_paths(remote, paths, intent).await?;
         work(remote).await
@@ -65,8 +67,8 @@ pub fn with_config(
 /// Checks paths with [`spelling::check`]. Before a change, also prints the remote paths that look like local paths.
 pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
     spelling::check(home, paths, intent, &Terminal::default()).await?;
-    if let Intent::Change | Intent::Create = intent {
-        paths.iter().filter(|path| looks_local(path)).for_each(|path| print_remote_path(path));
+    if matches!(intent, Intent::Change | Intent::Create) && looks_local(".".as_ref()) {
+        paths.iter().filter(|path| Path::new(path).is_relative()).for_each(|path| print_remote_path(path));
     }
     Ok(())
 }

@@ -5,16 +5,15 @@ use super::failure::Usage;
 use super::remove::suggest_glob;
 use super::terminal::Terminal;
 use crate::location::spelling::Intent;
-use anyhow::{Result, anyhow, bail, ensure};
-use kfs_base::escape::shown;
+use anyhow::{Result, bail, ensure};
+use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
-use kfs_engines::history::restore::{Leftovers, Target, move_across};
-use kfs_engines::remote::{Pattern, RemoteError, Tree, no_directory, umask};
+use kfs_engines::arguments::in_order;
+use kfs_engines::moves::{self, Pair};
+use kfs_engines::remote::{Pattern, RemoteError, Tree, umask};
 use kfs_engines::report::Failures;
-use proto::message::FileKind;
-use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::ffi::OsString;
+use std::pin::pin;
 
 #[derive(clap::Args)]
 pub(super) struct MkdirArgs {
@@ -47,8 +46,10 @@ pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
     let terminal = Terminal::default();
     with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
         let failures = Failures::new(&terminal);
-        for path in &args.paths {
-            failures.check(remote.mkdir(path, args.parents, 0o777 & !umask()).await)?;
+        let mode = 0o777 & !umask();
+        let mut results = pin!(in_order(&args.paths, |path| [*path], |path| remote.mkdir(path, args.parents, mode)));
+        while let Some(made) = results.next().await {
+            failures.check(made)?;
         }
         failures.finish()
     })
@@ -63,35 +64,29 @@ pub(super) fn mv(args: &MvArgs) -> Result<()> {
             remote.mkdir(to, true, 0o777 & !umask()).await?;
         }
         let sources = if args.glob { remote.expand(sources).await? } else { sources.to_vec() };
-        ensure!(sources.len() == 1 || remote.kind_at(to).await? == Some(FileKind::Dir), no_directory(to));
-        move_all(remote, &sources, to, &terminal).await
+        move_all(remote, &moves::pairs(remote, &sources, to).await?, &terminal).await
     })
 }
 
-async fn move_all(home: &Tree, sources: &[OsString], to: &OsStr, terminal: &Terminal) -> Result<()> {
+async fn move_all(home: &Tree, pairs: &[Pair], terminal: &Terminal) -> Result<()> {
     let failures = Failures::new(terminal);
-    let mut moved = BTreeSet::new();
-    for source in sources {
-        let name = Path::new(source).file_name();
-        if moved.contains(&name) {
-            failures.add(anyhow!("skipped {}: it would replace an earlier source of that name", shown(source)));
-            continue;
-        }
-        let renamed = match home.rename(source, to).await {
-            Err(error @ RemoteError::NotFound { .. })
-                if Pattern::base_dir(source).is_some() && home.kind_at(source).await?.is_none() =>
+    let mut patterns = Vec::new();
+    let mut results = pin!(moves::run(home, pairs, terminal).zip(stream::iter(pairs)));
+    while let Some((moved, (source, _))) = results.next().await {
+        match moved {
+            Err(error)
+                if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }))
+                    && Pattern::base_dir(source).is_some() =>
             {
-                suggest_glob(home, source, "mv").await.and(Err(error.into()))
+                patterns.push((source, error));
             }
-            Err(RemoteError::CrossShare { .. }) => {
-                let target = Target { live: home, leftovers: &Leftovers::default(), reporter: terminal };
-                let moved = Box::pin(move_across(target, source, &home.path_after_move(source, to).await?)).await;
-                target.leftovers.remove(terminal).await;
-                moved
-            }
-            renamed => renamed.map(drop).map_err(anyhow::Error::from),
-        };
-        moved.extend(failures.check(renamed)?.map(|()| name));
+            moved => _ = failures.check(moved)?,
+        }
+    }
+    for (source, error) in patterns {
+        let advice =
+            if home.kind_at(source).await?.is_none() { suggest_glob(home, source, "mv").await } else { Ok(()) };
+        failures.check(advice.and(Err::<(), _>(error)))?;
     }
     failures.finish()
 }

@@ -1,6 +1,7 @@
 //! `kfs find`: prints the paths that pass all tests, in the order of a depth-first walk by name.
 
 mod delete;
+mod search;
 
 use super::failure::Usage;
 use super::list::{to_json, with_path};
@@ -13,10 +14,11 @@ use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
-use kfs_engines::remote::{Child, Entry, RemoteError, Tree, Visited, is_generated, walk};
+use kfs_engines::remote::{Entry, Tree, Visited, walk};
 use kfs_engines::report::Failures;
-use proto::message::FileKind;
-use proto::{Ino, Name, Time};
+use proto::Time;
+use proto::message::{Attr, FileKind};
+use search::{Node, Search};
 use std::cmp::Ordering;
 use std::ffi::{CString, OsStr, OsString};
 use std::io::Write;
@@ -120,34 +122,14 @@ impl FindArgs {
         let newer = if let Some(path) = &self.newer { Some(tree.open(path).await?.attr.mtime) } else { None };
         let terminal = Terminal::default();
         let now = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-        let (failures, mut roots, mut entries) =
-            (&Failures::new(&terminal), Vec::new(), std::pin::pin!(tree.open_all(paths)));
+        let search = Search { args: self, newer, now_nanos: now.into() };
+        let failures = &Failures::new(&terminal);
+        let mut roots = Vec::new();
+        let mut entries = std::pin::pin!(tree.open_all(paths));
         while let Some(entry) = entries.next().await {
-            roots.extend(failures.check(entry)?.map(|listed| (Child::from(listed), None, 0)));
+            roots.extend(failures.check(entry)?.map(|entry| Node::Start(Box::new(entry))));
         }
-        let visit = |(child, place, depth): (Child, Option<(Ino, Name)>, usize)| async move {
-            let Some(entry) = failures.check(child.open().await)? else { return anyhow::Ok(Visited::leaf(None)) };
-            let descends = self.maxdepth.is_none_or(|max| depth < max);
-            let is_listed = entry.is_dir() && (descends || self.empty);
-            let listed = match if is_listed { entry.children().await } else { Ok(Vec::new()) } {
-                // It was removed after it was found.
-                Err(error) if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) => None,
-                listed => failures.check(listed.with_context(|| format!("cannot list {}", shown(&entry.path))))?,
-            };
-            let Some(mut children) = listed else { return Ok(Visited::leaf(None)) };
-            let is_empty =
-                entry.is_dir() && children.is_empty() || (entry.attr.kind, entry.attr.size) == (FileKind::File, 0);
-            let is_tentative = self.empty && !is_empty && self.delete && entry.is_dir();
-            let is_match = (is_empty || !self.empty || is_tentative)
-                && self.mindepth.is_none_or(|min| depth >= min)
-                && newer.is_none_or(|time| entry.attr.mtime > time)
-                && self.accepts(&entry, now.into());
-            children.retain(|(name, _)| descends && !is_generated(name.as_bytes()));
-            children.sort_by(|(a, _), (b, _)| a.as_bytes().cmp(b.as_bytes()));
-            let below = |(name, child)| (child, Some((entry.attr.ino, name)), depth + 1);
-            let children = children.into_iter().map(below).collect();
-            Ok(Visited { output: is_match.then(|| Match { entry, place, is_tentative }), children })
-        };
+        let visit = async |node| anyhow::Ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
         let print = |entry: &Entry| Ok(std::io::stdout().write_all(&self.format(entry)).map_err(PrintError::from)?);
         let mut matches = Vec::new();
         let emit = |found: Match| {
@@ -157,14 +139,14 @@ impl FindArgs {
             matches.push(found);
             Ok(())
         };
-        walk(roots, &ProgressBar::hidden(), visit, emit).await?;
+        walk(roots, &ProgressBar::hidden(), &visit, emit).await?;
         let deleted = delete::delete(tree, matches, failures).await?;
         deleted.iter().filter(|_| self.print || self.print0 || self.json).try_for_each(print)?;
         std::io::stdout().flush().map_err(PrintError::from)?;
         failures.finish()
     }
 
-    fn accepts(&self, Entry { path, attr, .. }: &Entry, now_nanos: i128) -> bool {
+    fn accepts(&self, path: &OsStr, attr: &Attr, now_nanos: i128) -> bool {
         self.name.iter().all(|glob| is_match(glob, last_name(path), 0))
             && self.iname.iter().all(|glob| is_match(glob, last_name(path), libc::FNM_CASEFOLD))
             && self.path.iter().all(|glob| is_match(glob, path, 0))

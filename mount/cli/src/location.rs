@@ -11,12 +11,14 @@ pub use origin::Origin;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, Login, load_config};
 use kfs_config::Config;
+use kfs_engines::arguments::JOBS_IN_FLIGHT;
 use kfs_engines::remote::relay::Relay;
 use kfs_engines::remote::session::Session;
-use kfs_engines::remote::{Remote, RemoteError, Tree};
+use kfs_engines::remote::{Remote, RemoteError, Tree, check_length};
 use kfs_engines::report::Reporter;
 use kfs_sys::{control, mountinfo};
 use proto::Position;
@@ -49,6 +51,7 @@ impl Location {
     /// Without connection flags, uses the mount or synced folder that holds the paths, or else the working directory.
     /// All other paths are remote.
     pub fn find(access: &Access, paths: &[OsString]) -> Result<Location> {
+        paths.iter().try_for_each(|path| check_length(path))?;
         let Some(timeout) = access.timeout else { return Location::resolve(access, paths) };
         // A lookup in a stalled mount blocks its thread.
         let (access, paths) = (access.clone(), paths.to_vec());
@@ -206,21 +209,16 @@ impl Location {
         if has_connection_flags(&self.access) {
             spelling::check(home, &self.given, self.intent, reporter).await?;
         } else if let Intent::Change = self.intent {
-            for path in &self.given {
-                renames::check(home, path.as_ref()).await?;
-            }
+            renames::check(home, self.given.iter().map(Path::new)).await?;
         }
-        let mut paths = Vec::new();
-        for Argument { remote, fallback } in &self.arguments {
-            match fallback {
-                Some(other) if !has_existed(home, remote).await? && has_existed(home, other).await? => {
-                    reporter.notice(format!("{} does not exist; using {} instead", shown(remote), shown(other)));
-                    paths.push(other.clone());
-                }
-                _ => paths.push(remote.clone()),
+        let choose = async |Argument { remote, fallback }: &Argument| match fallback {
+            Some(other) if !has_existed(home, remote).await? && has_existed(home, other).await? => {
+                reporter.notice(format!("{} does not exist; using {} instead", shown(remote), shown(other)));
+                Ok(other.clone())
             }
-        }
-        Ok(paths)
+            _ => Ok(remote.clone()),
+        };
+        stream::iter(&self.arguments).map(&choose).buffered(JOBS_IN_FLIGHT).try_collect().await
     }
 
     /// See [`spelling::explain_missing`].

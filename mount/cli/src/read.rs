@@ -13,12 +13,11 @@ use futures_util::StreamExt;
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
 use kfs_config::Config;
+use kfs_engines::concatenate;
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
 use kfs_engines::remote::{Entry, Tree};
 use kfs_engines::report::Failures;
-use kfs_engines::transfer::flow::Rate;
-use kfs_engines::transfer::write_range;
 use proto::message::FileKind;
 use std::ffi::OsString;
 use std::ops::Range;
@@ -102,26 +101,30 @@ pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()
 
 pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {
     read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
-        each_entry(tree, paths, async |entry| list::stat(&entry, &args)).await
+        let terminal = Terminal::default();
+        let failures = Failures::new(&terminal);
+        let mut entries = std::pin::pin!(tree.open_all(paths));
+        while let Some(entry) = entries.next().await {
+            failures.check(entry)?.map_or(Ok(()), |entry| list::stat(&entry, &args))?;
+        }
+        failures.finish()
     })
 }
 
 pub(super) fn du(WithAt { args, view }: WithAt<DuArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
-        each_entry(tree, paths, async |entry| space::du(&entry, paths, &args).await).await
-    })
+    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| space::du(tree, paths, &args).await)
 }
 
 pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> {
-    let print = async |entry: Entry| match entry.attr.kind {
-        FileKind::File => {
-            write_range(&entry, args.range(entry.attr.size), Rate::default(), std::io::stdout().lock()).await
-        }
+    let select = |entry: &Entry| match entry.attr.kind {
+        FileKind::File => Ok(args.range(entry.attr.size)),
         kind => anyhow::bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
     };
-    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| match paths {
-        [path] => print(tree.open_file(path).await?).await,
-        _ => each_entry(tree, paths, print).await,
+    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| {
+        let terminal = Terminal::default();
+        let failures = Failures::new(&terminal);
+        concatenate::run(tree, paths, select, std::io::stdout().lock(), &failures).await?;
+        failures.finish()
     })
 }
 
@@ -131,20 +134,6 @@ pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> 
     read(&args.access, sources, view, reads, async |tree, paths, config| {
         transfer::download(tree, &args.flags, paths, to, config).await
     })
-}
-
-/// Runs `work` for each path in order, and continues after one has failed.
-async fn each_entry(
-    tree: &Tree,
-    paths: &[OsString],
-    work: impl AsyncFn(Entry) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let terminal = Terminal::default();
-    let (failures, mut entries) = (Failures::new(&terminal), std::pin::pin!(tree.open_all(paths)));
-    while let Some(entry) = entries.next().await {
-        failures.check(async { work(entry?).await }.await)?;
-    }
-    failures.finish()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

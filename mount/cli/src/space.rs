@@ -12,8 +12,8 @@ use kfs_client::connect::Access;
 use kfs_client::reply::Statfs;
 use kfs_engines::remote::place::{is_visible, path_of, share_path};
 use kfs_engines::remote::session::Session;
-use kfs_engines::remote::{Entry, Tree, Usage, join};
-use kfs_engines::report::{Reporter, Work};
+use kfs_engines::remote::{Breakdown, Tree, Usage, join};
+use kfs_engines::report::{Failures, Reporter, Work};
 use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, Role, ShareInfo, View};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
@@ -59,15 +59,25 @@ pub(super) struct DfArgs {
     path: Option<OsString>,
 }
 
-/// Prints the usage of `top`, which is one of the command's `paths`.
-pub(super) async fn du(top: &Entry, paths: &[OsString], args: &DuArgs) -> Result<()> {
+pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs) -> Result<()> {
     // The released JSON of a single total has no path.
     let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && paths != args.paths;
-    let progress = Terminal::default().progress(Work::Entries("listing"));
-    let (subdirs, total) = Usage::by_directory(top, args.max_depth.unwrap_or(0), &progress).await?;
+    let terminal = Terminal::default();
+    let failures = Failures::new(&terminal);
+    let progress = terminal.progress(Work::Entries("listing"));
+    progress.set_length(paths.len() as u64);
+    let print = |top: &OsStr, measured| match failures.check(measured)? {
+        Some(sums) => progress.suspend(|| print_usage(top, sums, has_path_key, args)),
+        None => Ok(()),
+    };
+    Usage::of_each(tree, paths, args.max_depth.unwrap_or(0), &progress, print).await?;
     drop(progress);
-    let subdirs = subdirs.into_iter().map(|(dir, usage)| (join(&top.path, dir.as_os_str()), usage));
-    for (path, usage) in subdirs.chain([(top.path.clone(), total)]) {
+    failures.finish()
+}
+
+fn print_usage(top: &OsStr, (subdirs, total): Breakdown, has_path_key: bool, args: &DuArgs) -> Result<()> {
+    let subdirs = subdirs.into_iter().map(|(dir, usage)| (join(top, dir.as_os_str()), usage));
+    for (path, usage) in subdirs.chain([(top.to_owned(), total)]) {
         let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
         if args.json {
             let mut object = json!({ "bytes": bytes, "files": files, "directories": dirs });

@@ -12,7 +12,10 @@
 //! 2. `remote/walk.rs`: walks a tree with many requests in flight.
 //! 3. `transfer/upload.rs`: uploads and publishes a file.
 
+pub mod arguments;
+pub mod concatenate;
 pub mod history;
+pub mod moves;
 pub mod remote;
 pub mod report;
 pub mod shares;

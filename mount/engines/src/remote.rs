@@ -24,14 +24,14 @@ pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
 pub use path::{
-    MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
-    moved_name, names, path_of,
+    MAX_PATH_BYTES, MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, check_length, child, is_generated, is_moved,
+    is_temporary, join, means_directory, moved_name, names, path_of,
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub use remove::{Removal, Removed, Selection};
-pub(crate) use tree::{ExtentPage, disarmed};
+pub(crate) use tree::{ExtentPage, Fetch, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
-pub use usage::Usage;
+pub use usage::{Breakdown, Usage};
 pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};
 
 use kfs_client::{Client, ClientConfig};

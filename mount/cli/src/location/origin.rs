@@ -25,7 +25,7 @@ impl Origin {
         // A symlink inside has versions of its own; one outside may lead inside.
         for skip in path.file_name().map(|_| 1).into_iter().chain([0]) {
             let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
-            if let Some(real) = path.ancestors().skip(skip).find_map(resolve)
+            if let Some(real) = path.ancestors().skip(skip).filter(is_short).find_map(resolve)
                 && let Some((origin, remote)) = Origin::of_real_path(mounts, &real)?
             {
                 // A mount's `Shared` is a symlink, which was resolved above.
@@ -71,13 +71,17 @@ impl Origin {
     }
 
     pub(super) fn of_real_path(mounts: &[MountEntry], real: &Path) -> Result<Option<(Origin, PathBuf)>> {
-        let mount_of = |path: &Path| {
-            path.ancestors().find_map(|above| mountinfo::at(mounts, above)).filter(|mount| mount.is_kfs())
-        };
-        if let Some(mount) = mount_of(real) {
+        let nearest = real.ancestors().find_map(|above| mountinfo::at(mounts, above));
+        if let Some(mount) = nearest.filter(|mount| mount.is_kfs()) {
             return Ok(path_in_mount(mount, real).map(|remote| (Origin::Mount(mount.clone()), remote)));
         }
-        for dir in real.ancestors().take_while(|dir| mount_of(dir).is_none()).filter(|dir| !dir.is_symlink()) {
+        let is_in_kfs = |dir: &Path| {
+            dir.ancestors().find_map(|above| mountinfo::at(mounts, above)).is_some_and(|mount| mount.is_kfs())
+        };
+        // Below the nearest mountpoint, no directory is in a mount of kfs.
+        let top_bytes = nearest.map_or(0, |mount| mount.mountpoint.as_os_str().len());
+        let dirs = real.ancestors().take_while(|dir| dir.as_os_str().len() >= top_bytes || !is_in_kfs(dir));
+        for dir in dirs.filter(is_short).filter(|dir| !dir.is_symlink()) {
             if let Some(pairing) = trusted_pairing(dir)? {
                 let remote = from_root(Path::new(&pairing.remote).join(real.strip_prefix(dir)?));
                 return Ok(Some((Origin::Folder { dir: dir.to_owned(), pairing: Box::new(pairing) }, remote)));
@@ -85,6 +89,11 @@ impl Origin {
         }
         Ok(None)
     }
+}
+
+/// Whether a system call accepts the path.
+fn is_short(path: &&Path) -> bool {
+    path.as_os_str().len() < libc::PATH_MAX as usize
 }
 
 fn path_in_mount(mount: &MountEntry, real: &Path) -> Option<PathBuf> {

@@ -2,7 +2,9 @@
 
 use super::{Origin, from_root};
 use anyhow::{Context, Result, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::{quoted, shown};
+use kfs_engines::arguments::JOBS_IN_FLIGHT;
 use kfs_engines::remote::Tree;
 use kfs_sync::Counterpart;
 use kfs_sys::mountinfo;
@@ -11,29 +13,37 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-pub async fn check(home: &Tree, path: &Path) -> Result<()> {
+pub async fn check(home: &Tree, paths: impl IntoIterator<Item = &Path>) -> Result<()> {
+    let mut paths = paths.into_iter().peekable();
+    if paths.peek().is_none() {
+        return Ok(());
+    }
     let mounts = mountinfo::read().context("cannot read the mount table")?;
     // Read first: resolving an outdated path makes the kernel drop it.
-    let working_dir = std::env::current_dir();
-    let Some((origin, remote)) = Origin::of_path(&mounts, path)? else { return Ok(()) };
-    let (is_same, cause) = match &origin {
-        // The kernel keeps the old path of a working directory that another client has renamed.
-        Origin::Mount(_) => (
-            path.is_absolute() || is_working_dir(&working_dir?),
-            "another client has moved or replaced your working directory; enter it again by its full path".to_owned(),
-        ),
-        Origin::Folder { dir, pairing } => (
-            is_synced(home, dir, &from_root(&pairing.remote), &remote).await?,
-            format!("sync is behind there; run `kfs flush {}`, or give the remote path", quoted(dir)),
-        ),
+    let working_dir = std::env::current_dir().ok();
+    let check_one = async |path: &Path| {
+        let Some((origin, remote)) = Origin::of_path(&mounts, path)? else { return Ok(()) };
+        let (is_same, cause) = match &origin {
+            // The kernel keeps the old path of a working directory that another client has renamed.
+            Origin::Mount(_) => (
+                path.is_absolute() || working_dir.as_deref().is_some_and(is_working_dir),
+                "another client has moved or replaced your working directory; enter it again by its full path"
+                    .to_owned(),
+            ),
+            Origin::Folder { dir, pairing } => (
+                is_synced(home, dir, &from_root(&pairing.remote), &remote).await?,
+                format!("sync is behind there; run `kfs flush {}`, or give the remote path", quoted(dir)),
+            ),
+        };
+        ensure!(
+            is_same,
+            "nothing was changed: {} may not be the remote path {}, because {cause}",
+            shown(path),
+            shown(remote)
+        );
+        Ok(())
     };
-    ensure!(
-        is_same,
-        "nothing was changed: {} may not be the remote path {}, because {cause}",
-        shown(path),
-        shown(remote)
-    );
-    Ok(())
+    stream::iter(paths).map(&check_one).buffered(JOBS_IN_FLIGHT).try_collect().await
 }
 
 fn is_working_dir(path: &Path) -> bool {

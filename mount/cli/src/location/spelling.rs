@@ -11,6 +11,7 @@ use kfs_engines::report::Reporter;
 use kfs_sys::control::{self, Connection};
 use kfs_sys::mountinfo;
 use kfs_sys::options::Source;
+use std::cell::LazyCell;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
@@ -31,10 +32,16 @@ pub enum Intent {
 /// For an ambiguous remote path, refuses a change or gives a notice about a read.
 pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &dyn Reporter) -> Result<()> {
     let mut verified = None;
+    let mut changed = Vec::new();
+    let is_outside =
+        LazyCell::new(|| mountinfo::read().is_ok_and(|all| matches!(Origin::of_working_dir(&all), Ok(None))));
     for path in paths.iter().map(Path::new).filter(|path| path.is_relative()) {
         let is_bare = !starts_with_dot(path);
         let refuses = matches!((intent, is_bare), (Intent::Change, _) | (Intent::Create, false));
         if is_bare {
+            if *is_outside {
+                continue;
+            }
             match is_seen_by_shell(path).await {
                 Ok(true) => {}
                 Ok(false) => continue,
@@ -51,9 +58,7 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
             local => local?,
         };
         let Some(local) = local else {
-            if refuses {
-                renames::check(home, path).await?;
-            }
+            changed.extend(refuses.then_some(path));
             continue;
         };
         // Remote paths have no `..`, and the root is its own parent.
@@ -70,7 +75,7 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
         );
         reporter.notice(both);
     }
-    Ok(())
+    renames::check(home, changed).await
 }
 
 /// Adds the remote spelling to the error for a missing remote path, if that path is in a mount or synced folder.
@@ -90,11 +95,8 @@ pub fn explain_missing(error: anyhow::Error, paths: &[OsString]) -> anyhow::Erro
     error
 }
 
-/// Whether the working directory is in a mount or synced folder, and has this path.
+/// Whether the working directory has this path.
 async fn is_seen_by_shell(path: &Path) -> Result<bool> {
-    if matches!(Origin::of_working_dir(&mountinfo::read()?), Ok(None)) {
-        return Ok(false);
-    }
     let path = path.to_owned();
     let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::task::spawn_blocking(move || path.symlink_metadata()));
     match lookup.await.context("the lookup timed out")?? {

@@ -1,7 +1,7 @@
 //! Creates and renames entries by path, in whichever share holds them.
 
-use super::place::{SHARED, lookup};
-use super::tree::Fetch;
+use super::place::SHARED;
+use super::tree::{Descent, Fetch};
 use super::{Child, RemoteError, Tree, child, means_directory, names, no_directory};
 use kfs_base::escape::printable;
 use proto::message::{Attr, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
@@ -45,14 +45,26 @@ impl Tree {
     /// Finds the place for an entry at `path`, in whichever share holds it. `None` for the root of a home or share.
     pub async fn destination(&self, path: &OsStr) -> Result<Option<Destination>, RemoteError> {
         let (tree, found) = self.reach(path, &names(path)?, Fetch::Attributes).await?;
-        let Some(name) = tree.names(path)?.pop() else { return Ok(None) };
+        tree.destination_after(path, found).await
+    }
+
+    /// [`Tree::destination`] that does not follow the last name, even if it is a link to a share.
+    pub(super) async fn last_name(&self, path: &OsStr) -> Result<Destination, RemoteError> {
+        let names = names(path)?;
+        let (_, above) = names.split_last().ok_or_else(|| is_root(path))?;
+        let (tree, found) = self.reach_through(path, &names, above, Fetch::Attributes).await?;
+        tree.destination_after(path, found).await?.ok_or_else(|| is_root(path))
+    }
+
+    async fn destination_after(self, path: &OsStr, found: Descent) -> Result<Option<Destination>, RemoteError> {
+        let Some(name) = self.names(path)?.pop() else { return Ok(None) };
         found.ensure_found(1).map_err(RemoteError::call(path))?;
         let (dir, existing) = match found.last {
-            _ if found.missing > 0 => (found.ino(tree.root), None),
+            _ if found.missing > 0 => (found.ino(self.root), None),
             Some(Attr { parent: Some(dir), .. }) => (dir, found.last),
-            _ => (tree.parent(path).await?.0, found.last),
+            _ => (self.parent(path).await?.0, found.last),
         };
-        Ok(Some(Destination { tree, dir, name, existing }))
+        Ok(Some(Destination { tree: self, dir, name, existing }))
     }
 
     /// Creates a directory that belongs to the namespace's owner.
@@ -84,21 +96,12 @@ impl Tree {
         Ok(MissingDirs { parent: found.ino(tree.root), tree, names: names.split_off(names.len() - found.missing) })
     }
 
-    /// The path that `mv` gives the entry at `from`: if `to` is a directory, the entry moves into it.
-    pub async fn path_after_move(&self, from: &OsStr, to: &OsStr) -> Result<OsString, RemoteError> {
-        let is_into = self.kind_at(to).await? == Some(FileKind::Dir);
-        Ok(names(from)?.pop().filter(|_| is_into).map_or(to.to_owned(), |name| child(to, &name)))
-    }
-
     /// Finds both ends of a rename to exactly `to`. The server would treat a folder at either end as a file.
     pub async fn plan_move(&self, from: &OsStr, to: &OsStr) -> Result<Move, RemoteError> {
-        let find_place = async {
-            let tree = self.enter_parent(to).await?;
-            let (dir, name) = tree.parent(to).await?;
-            let existing = lookup(&tree.session, dir, &name).await.map_err(RemoteError::call(to))?;
-            Ok::<_, RemoteError>(Destination { tree, dir, name, existing })
-        };
-        let (source, place) = tokio::join!(self.child_at(from), find_place);
+        let (source, place) = tokio::join!(self.child_at(from), self.last_name(to));
+        if let Err(RemoteError::OutsideShares { path }) = source {
+            return Err(RemoteError::BadName { path, reason: "a share cannot be moved; copy it with `kfs cp -r`" });
+        }
         let ((source, from), place) = (source?, place?);
         if let Some(old) = place.existing.as_ref().filter(|old| old.ino != source.listed.attr.ino) {
             if place.tree.folder_of(to, old).await?.is_some() {
@@ -112,11 +115,21 @@ impl Tree {
         Ok(Move { source, from, to: place })
     }
 
-    /// Renames like `mv`, within one namespace. Returns the new path.
+    /// Renames like `mv`, within one namespace: if `to` is a directory, the entry moves into it. Returns the new path.
     pub async fn rename(&self, from: &OsStr, to: &OsStr) -> Result<OsString, RemoteError> {
-        let new_path = self.path_after_move(from, to).await?;
-        let Move { source, from: (from_dir, from_name), to: place } = Box::pin(self.plan_move(from, &new_path)).await?;
-        if means_directory(&new_path) && !source.is_dir() {
+        let is_into = self.kind_at(to).await? == Some(FileKind::Dir);
+        let new_path = names(from)?.pop().filter(|_| is_into).map_or(to.to_owned(), |name| child(to, &name));
+        Box::pin(self.plan_move(from, &new_path)).await?.rename(&new_path).await?;
+        Ok(new_path)
+    }
+}
+
+impl Move {
+    /// Carries out the move within one namespace. `to` is the path that it was planned for.
+    pub async fn rename(self, to: &OsStr) -> Result<(), RemoteError> {
+        let Move { source, from: (from_dir, from_name), to: place } = self;
+        let from = &source.listed.path;
+        if means_directory(to) && !source.is_dir() {
             return Err(no_directory(to));
         }
         if from_dir.namespace() != place.dir.namespace() {
@@ -130,7 +143,7 @@ impl Tree {
             Err(RemoteError::Refused { refusal: refusal @ (Refusal::NotDirectory | Refusal::NotEmpty), .. }) => {
                 Err(RemoteError::Refused { path: printable(to.as_bytes()), refusal })
             }
-            done => done.map(|_| new_path),
+            done => done.map(drop),
         }
     }
 }

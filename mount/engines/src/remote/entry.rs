@@ -1,11 +1,12 @@
 //! Walks the tree across shares. A share's folder is a directory, and every other link to a share is a symlink.
 
-use super::tree::Fetch;
-use super::{RemoteError, Tree, Visited, child, gather, is_moved, names, path_of};
+use super::tree::{Descent, Fetch};
+use super::{Destination, RemoteError, Tree, Visited, child, gather, is_moved, names, path_of};
 use anyhow::ensure;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
-use proto::message::{Attr, FileKind, Listed, Op, View};
+use kfs_base::escape::shown;
+use proto::message::{Attr, FileKind, Listed};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -54,9 +55,8 @@ impl Tree {
 
     /// The entry that the last name of `path` has in its directory, and that directory and name.
     pub async fn child_at(&self, path: &OsStr) -> Result<(Child, (Ino, Name)), RemoteError> {
-        let tree = self.enter_parent(path).await?;
-        let (dir, name) = tree.parent(path).await?;
-        let attr = tree.entry(path, Op::View(View::Lookup { dir, name: name.clone() })).await?;
+        let Destination { tree, dir, name, existing } = self.last_name(path).await?;
+        let attr = existing.ok_or_else(|| RemoteError::NotFound { path: shown(path) })?;
         let folder = tree.folder_of(path, &attr).await?;
         Ok((Child { listed: Entry { tree, path: path.to_owned(), attr }, folder }, (dir, name)))
     }
@@ -85,7 +85,7 @@ impl Tree {
             let closed = child.closed_attr();
             match child.open().await {
                 Err(error @ RemoteError::Failed { .. }) => Err(error),
-                // Whoever enters this share gets the error.
+                // The listing succeeds, and a later attempt to enter this share reports the error.
                 opened => Ok((name, opened.map_or(closed, |entry| entry.attr))),
             }
         };
@@ -113,7 +113,11 @@ impl Child {
     pub async fn open(self) -> Result<Entry, RemoteError> {
         let Some(share) = self.folder else { return Ok(self.listed) };
         let Entry { tree, path, .. } = self.listed;
-        Box::pin(async move { tree.enter_share(&path, share, names(&path)?.len()).await?.open(&path).await }).await
+        let open = async move {
+            let share = tree.enter_share(&path, share, names(&path)?.len()).await?;
+            share.conclude(&path, Descent::default()).await
+        };
+        Box::pin(open).await
     }
 }
 

@@ -1,14 +1,19 @@
 //! Expands shell patterns in remote paths. A name that exists is never a pattern.
 
+use super::entry::OPENS_IN_FLIGHT;
 use super::place::Place;
 use super::{RemoteError, Tree, Visited, child, gather, is_generated, is_moved, join, means_directory, names, path_of};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{Glob, GlobMatcher};
 use indicatif::ProgressBar;
 use proto::Name;
-use proto::message::FileKind;
+use proto::message::{FileKind, Refusal};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
+
+/// Each pattern holds the names of the directories that it is listing.
+const PATTERNS_IN_FLIGHT: usize = 16;
 
 /// A pattern for one name.
 pub struct Pattern(GlobMatcher);
@@ -37,13 +42,17 @@ impl Pattern {
 impl Tree {
     /// Replaces each pattern with its matches. One without a match stays, so that the command reports it as missing.
     pub async fn expand(&self, paths: &[OsString]) -> Result<Vec<OsString>, RemoteError> {
-        let mut expanded = Vec::new();
-        for path in paths {
-            let is_literal = Pattern::base_dir(path).is_none() || self.kind_at(path).await?.is_some();
-            let matches = if is_literal { Vec::new() } else { self.matches(path).await? };
-            expanded.extend(if matches.is_empty() { vec![path.clone()] } else { matches });
-        }
-        Ok(expanded)
+        let is_pattern = |index: usize| async move {
+            let is_pattern = Pattern::base_dir(&paths[index]).is_some() && self.kind_at(&paths[index]).await?.is_none();
+            Ok::<_, RemoteError>(is_pattern)
+        };
+        let patterns: &Vec<bool> =
+            &stream::iter(0..paths.len()).map(is_pattern).buffered(OPENS_IN_FLIGHT).try_collect().await?;
+        let expand = |index: usize| async move {
+            let matches = if patterns[index] { self.matches(&paths[index]).await? } else { Vec::new() };
+            Ok(if matches.is_empty() { vec![paths[index].clone()] } else { matches })
+        };
+        stream::iter(0..paths.len()).map(expand).buffered(PATTERNS_IN_FLIGHT).try_concat().await
     }
 
     /// The existing paths that match, in name order.
@@ -73,23 +82,28 @@ impl Tree {
 
     /// The type of the entry at `path`, in whichever share holds it. `None` if there is none.
     pub async fn kind_at(&self, path: &OsStr) -> Result<Option<FileKind>, RemoteError> {
-        match self.enter(path).await {
-            Err(RemoteError::NotFound { .. }) => Ok(None),
+        match self.open(path).await {
+            Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => Ok(None),
             Err(RemoteError::OutsideShares { .. }) => Ok(Some(FileKind::Dir)),
-            tree => Ok(tree?.find(path).await?.map(|attr| attr.kind)),
+            entry => Ok(Some(entry?.attr.kind)),
         }
     }
 
     /// Empty unless `path` is a directory.
     async fn names_in(&self, path: &OsStr) -> Result<BTreeSet<Vec<u8>>, RemoteError> {
         let mut found = BTreeSet::new();
-        let tree = match self.place(path, &names(path)?).await {
-            Err(RemoteError::NotFound { .. }) => return Ok(found),
-            Ok(Place::Directory(names)) => return Ok(names),
-            place => self.enter_place(path, place?).await?,
-        };
-        if let Some(dir) = tree.find(path).await?.filter(|attr| attr.kind == FileKind::Dir) {
-            tree.scan(dir.ino, |entry| _ = found.insert(entry.name.as_bytes().to_vec())).await?;
+        match self.open(path).await {
+            Ok(dir) if dir.is_dir() => {
+                dir.tree.scan(dir.attr.ino, |entry| _ = found.insert(entry.name.as_bytes().to_vec())).await?;
+            }
+            Err(RemoteError::OutsideShares { .. }) => {
+                if let Place::Directory(names) = self.place(path, &names(path)?).await? {
+                    found = names;
+                }
+            }
+            Ok(_) | Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => {
+            }
+            Err(error) => return Err(error),
         }
         Ok(found)
     }

@@ -6,6 +6,8 @@ use proto::{Name, NamespaceId};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+/// The longest path that can be looked up. A mount can create deeper entries, and walks reach them.
+pub const MAX_PATH_BYTES: usize = 32_767;
 /// Starts the name of a file whose transfer is incomplete.
 pub const TEMPORARY_PREFIX: &str = ".kfs-part-";
 const MIN_GENERATED_BYTES: usize = 16;
@@ -50,12 +52,25 @@ pub fn child(dir: &OsStr, name: &Name) -> OsString {
 
 /// The absolute path with these names.
 pub fn path_of(names: &[Name]) -> OsString {
-    names.iter().fold("/".into(), |dir: OsString, name| child(&dir, name))
+    join("/".as_ref(), OsStr::from_bytes(&Vec::from_iter(names.iter().map(Name::as_bytes)).join(&b'/')))
 }
 
 /// Whether the path ends in a slash, and so must name a directory.
 pub fn means_directory(path: &OsStr) -> bool {
     path.as_bytes().ends_with(b"/")
+}
+
+/// Refuses a path beyond [`MAX_PATH_BYTES`]. Every lookup from the root starts with this.
+pub fn check_length(path: &OsStr) -> Result<(), RemoteError> {
+    const SHOWN_BYTES: usize = 60;
+    if path.len() <= MAX_PATH_BYTES {
+        return Ok(());
+    }
+    let start = String::from_utf8_lossy(&path.as_bytes()[..SHOWN_BYTES]);
+    Err(RemoteError::BadName {
+        path: format!("{}...", printable(start.as_bytes())),
+        reason: "a path has at most 32,767 bytes; reach a deeper entry through a mount",
+    })
 }
 
 /// The names in a path from the root; `.` and empty ones count for nothing.

@@ -7,7 +7,7 @@ mod refusals;
 mod shares;
 
 pub(crate) use content::disarmed;
-pub(super) use descent::{Descent, Fetch};
+pub(crate) use descent::{Descent, Fetch};
 
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{Entry, RemoteError};
@@ -235,12 +235,21 @@ impl Tree {
         Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect())
     }
 
+    /// One page of a file's extents, with the content of the small ones.
     pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
         let take = |page: &Mutex<Option<ExtentPage>>| page.lock().ok()?.take_if(|page| page.attr.ino == ino);
         if let Some(page) = self.first_page.as_deref().and_then(take).filter(|_| from == 0) {
             return Ok(page);
         }
-        let view = View::Extents { ino, from, limit: PAGE_EXTENTS };
+        self.extent_page(path, View::Extents { ino, from, limit: PAGE_EXTENTS }).await
+    }
+
+    /// [`Tree::extents`] without content, for callers that expect to read none.
+    pub async fn layout(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
+        self.extent_page(path, View::Layout { ino, from, limit: PAGE_EXTENTS }).await
+    }
+
+    async fn extent_page(&self, path: &OsStr, view: View) -> Result<ExtentPage, RemoteError> {
         let (outcome, payload) = self.send(Op::View(view)).await.map_err(self.error_at(path))?;
         let Extents { attr, extents, end } = Extents::from_wire(outcome, &payload).map_err(RemoteError::call(path))?;
         Ok(ExtentPage::new(attr, extents, end, payload))

@@ -3,9 +3,12 @@
 mod deltas;
 mod first_share;
 mod folders;
+mod many_paths;
 mod paths;
 mod private_files;
 mod rsync;
+mod small_files;
 mod tree_commands;
+mod undelete;
 
 use kfs_cluster::simulated::{self, cluster, link, trace, users};

@@ -17,13 +17,15 @@ use kfs_engines::transfer::read_chunk;
 use kfs_sys::mountinfo;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::FileKind;
-use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with};
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, RenameFlags, ResolveFlags, StatxAttributes, StatxFlags, openat, openat2, renameat_with,
+};
 use rustix::io::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -33,6 +35,8 @@ use std::sync::LazyLock;
 const RESERVE_BYTES: u64 = 4 << 20;
 /// The most paths to flush one by one. For more, flushing the whole filesystem is faster.
 const MAX_FSYNCS: usize = 16;
+/// Opens a directory only to look up names in it.
+const DIR_HANDLE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// The libc crate lacks it.
 const F_SETSIG: libc::c_int = 10;
 const NFS_MAGIC: u32 = 0x6969;
@@ -86,8 +90,13 @@ impl Disk {
 
     /// [`Disk::join`], after checking that no symlink leads there.
     pub fn locate(&self, path: &RelPath) -> Result<PathBuf> {
-        for dir in path.parent().ancestry() {
-            ensure!(fs::symlink_metadata(self.join(&dir))?.is_dir(), Busy::Changed);
+        let dir = path.parent();
+        if !dir.is_root() {
+            let root = rustix::fs::open(&self.root, DIR_HANDLE, Mode::empty()).map_err(io::Error::from)?;
+            // The walk finds the cause of a failure, and also works before Linux 5.6, which added openat2.
+            if openat2(&root, dir.as_path(), DIR_HANDLE, Mode::empty(), ResolveFlags::NO_SYMLINKS).is_err() {
+                descend(root, dir.as_path())?;
+            }
         }
         Ok(self.join(path))
     }
@@ -289,6 +298,17 @@ pub fn open(file: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(file)
 }
 
+/// Fails unless each name of `path` is a directory, and no symlink to one.
+fn descend(mut dir: OwnedFd, path: &Path) -> Result<()> {
+    for name in path {
+        dir = match openat(&dir, name, DIR_HANDLE | OFlags::NOFOLLOW, Mode::empty()) {
+            Err(Errno::NOTDIR | Errno::LOOP) => return Err(Busy::Changed.into()),
+            opened => opened.map_err(io::Error::from)?,
+        };
+    }
+    Ok(())
+}
+
 fn identity(root: &Path) -> Option<(u64, u64)> {
     fs::metadata(root.join(STATE_DIR).join(LOCK_FILE)).ok().map(|meta| (meta.dev(), meta.ino()))
 }
@@ -347,6 +367,25 @@ mod tests {
             let refused_by = |path: &Path| (path == file || !grants_leases && path == pairing).then_some(filesystem);
             assert_eq!(has_writer(file, refused_by), expected, "{filesystem:x} {grants_leases}");
         }
+    }
+
+    #[test]
+    fn only_the_root_and_the_last_name_may_be_symlinks() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("real/a/b/c")).unwrap();
+        fs::write(dir.path().join("real/file"), "").unwrap();
+        std::os::unix::fs::symlink("real", dir.path().join("root")).unwrap();
+        std::os::unix::fs::symlink("b", dir.path().join("real/a/link")).unwrap();
+        let disk = Disk::new(&dir.path().join("root"));
+        for path in ["new", "a/link", "a/b/c/new"] {
+            assert_eq!(disk.locate(&path.into()).unwrap(), disk.root.join(path));
+        }
+        descend(File::open(&disk.root).unwrap().into(), "a/b/c".as_ref()).unwrap();
+        for path in ["a/link/new", "a/link/c/new", "file/new"] {
+            assert!(matches!(disk.locate(&path.into()).unwrap_err().downcast_ref(), Some(Busy::Changed)), "{path}");
+        }
+        let missing = disk.locate(&"a/absent/new".into()).unwrap_err();
+        assert_eq!(missing.downcast_ref().map(io::Error::kind), Some(ErrorKind::NotFound));
     }
 
     #[test]

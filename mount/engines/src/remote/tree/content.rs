@@ -52,7 +52,7 @@ impl Tree {
     ) -> Result<(), RemoteError> {
         let mut next = Some(range.start);
         while let Some(from) = next.filter(|from| *from < range.end) {
-            let page = self.extents(path, ino, from).await?;
+            let page = self.layout(path, ino, from).await?;
             page.extents.iter().filter(|extent| extent.offset < range.end).for_each(&mut visit);
             next = page.next;
         }

@@ -3,6 +3,7 @@
 use super::{ExtentPage, PAGE_EXTENTS, Tree};
 use crate::remote::session::SessionError;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use proto::chunk::SealedValue;
 use proto::message::{Attr, Extension, FileKind, MarkId, Op, Outcome, PathLookup, Refusal, View};
 use proto::{Ino, Name};
@@ -73,6 +74,30 @@ impl Tree {
             found.missing -= count;
         }
         Ok(found)
+    }
+
+    /// The entry of each of `names` from the root, as far as they exist. It takes as long as one descent.
+    pub(crate) async fn entries_along(&self, names: &[Name]) -> Result<Vec<Attr>, SessionError> {
+        let mut entries = Vec::<Attr>::new();
+        for names in names.chunks(PathLookup::MAX_NAMES) {
+            let start = entries.last().map_or(self.root, |dir| dir.ino);
+            // The reply for a whole path has only its last entry.
+            let descents =
+                Vec::from_iter((1..=names.len()).map(|count| self.descend(start, &names[..count], Fetch::Attributes)));
+            let descents = match try_join_all(descents).await {
+                // `start` has been deleted.
+                Err(SessionError::Refused(Refusal::Stale)) if !self.is_past() => break,
+                descents => descents?,
+            };
+            for found in descents {
+                let leads_on = found.missing == 0 && found.is_in_directory();
+                entries.extend(found.last.filter(|_| found.missing == 0));
+                if !leads_on {
+                    return Ok(entries);
+                }
+            }
+        }
+        Ok(entries)
     }
 
     /// Sends one request for the first of `names`. Returns how many it covers, and its reply.

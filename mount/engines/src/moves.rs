@@ -1,0 +1,84 @@
+//! Moves many entries at once, like `mv`: by a rename, or by a copy across a share's boundary.
+
+use crate::arguments::in_order;
+use crate::history::restore::{Leftovers, Target, move_across};
+use crate::remote::{RemoteError, Tree, child, names, no_directory};
+use crate::report::Reporter;
+use anyhow::{Result, ensure};
+use futures_util::Stream;
+use kfs_base::escape::shown;
+use proto::Name;
+use proto::message::FileKind;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::rc::Rc;
+use tokio::sync::Semaphore;
+
+/// The most small files that cross a share's boundary at once. Any other entry crosses alone, to bound memory.
+const CROSSINGS_IN_FLIGHT: u32 = 32;
+const SMALL_FILE_BYTES: u64 = 1 << 20;
+
+/// An entry's path, and its exact new path.
+pub type Pair = (OsString, OsString);
+
+/// Gives each source its new path: in `to` if that is a directory, and else `to` itself.
+pub async fn pairs(home: &Tree, sources: &[OsString], to: &OsStr) -> Result<Vec<Pair>, RemoteError> {
+    let is_into = home.kind_at(to).await? == Some(FileKind::Dir);
+    if !is_into && sources.len() > 1 {
+        return Err(no_directory(to));
+    }
+    let pair = |from: &OsString| {
+        // The move itself reports an invalid source.
+        let name = names(from).unwrap_or_default().pop().filter(|_| is_into);
+        (from.clone(), name.map_or_else(|| to.to_owned(), |name| child(to, &name)))
+    };
+    Ok(sources.iter().map(pair).collect())
+}
+
+/// Yields each pair's result, as [`in_order`] does. No entry replaces one that an earlier pair has moved.
+pub fn run<'a>(home: &'a Tree, pairs: &'a [Pair], reporter: &'a dyn Reporter) -> impl Stream<Item = Result<()>> {
+    let crossings = Semaphore::new(CROSSINGS_IN_FLIGHT as usize);
+    let mover = Rc::new(Mover { home, reporter, moved: RefCell::default(), crossings });
+    let job = move |index: usize| {
+        let mover = Rc::clone(&mover);
+        async move { mover.move_one(&pairs[index]).await }
+    };
+    in_order(0..pairs.len(), move |index| [&pairs[*index].0, &pairs[*index].1], job)
+}
+
+struct Mover<'a> {
+    home: &'a Tree,
+    reporter: &'a dyn Reporter,
+    /// The paths that the moved entries have now.
+    moved: RefCell<BTreeSet<Vec<Name>>>,
+    crossings: Semaphore,
+}
+
+impl Mover<'_> {
+    async fn move_one(&self, (from, to): &Pair) -> Result<()> {
+        let old_names = names(from)?;
+        let new_names = names(to)?;
+        let is_free = !self.moved.borrow().contains(&new_names);
+        ensure!(is_free, "skipped {}: it would replace an earlier source of that name", shown(from));
+        let planned = self.home.plan_move(from, to).await?;
+        let attr = &planned.source.listed.attr;
+        let is_small = attr.kind != FileKind::Dir && attr.size <= SMALL_FILE_BYTES && attr.nlink == 1;
+        match planned.rename(to).await {
+            Err(RemoteError::CrossShare { .. }) => Box::pin(self.cross(from, to, is_small)).await?,
+            renamed => renamed?,
+        }
+        let mut moved = self.moved.borrow_mut();
+        moved.remove(&old_names);
+        moved.insert(new_names);
+        Ok(())
+    }
+
+    async fn cross(&self, from: &OsStr, to: &OsStr, is_small: bool) -> Result<()> {
+        let _permits = self.crossings.acquire_many(if is_small { 1 } else { CROSSINGS_IN_FLIGHT }).await?;
+        let target = Target { live: self.home, leftovers: &Leftovers::default(), reporter: self.reporter };
+        let moved = move_across(target, from, to).await;
+        target.leftovers.remove(self.reporter).await;
+        moved
+    }
+}
