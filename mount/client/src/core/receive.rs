@@ -213,7 +213,9 @@ impl<W: Waiter> Core<W> {
         match result {
             // A busy writer regains its delegation before a distant reader can ask again. The recall has delivered all
             // that the writer had completed when the read began, so another one is not needed.
-            Err(Refusal::Again) if entry.is_retry && matches!(entry.op, Op::View(View::Extents { .. })) => {
+            Err(Refusal::Again)
+                if entry.is_retry && matches!(entry.op, Op::View(View::Extents { .. } | View::Layout { .. })) =>
+            {
                 let extension = Some(Box::new(Extension::NoRecall));
                 self.queue.retry(Entry { extension, ..entry }, self.session(), out);
             }
