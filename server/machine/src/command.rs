@@ -246,7 +246,10 @@ impl ClientRequest {
 
 impl DecodedRequest {
     pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<DecodedRequest, Refusal> {
-        let is_newer_view = matches!(request.op, Op::View(View::Layout { .. })) && !Feature::Layouts.is_in(version);
+        // An older server cannot decode a layout anywhere in the request, and replicas must agree.
+        let mut ops = std::iter::once(&request.op).chain(request.then.iter().map(|later| &later.op));
+        let is_newer_view =
+            !Feature::Layouts.is_in(version) && ops.any(|op| matches!(op, Op::View(View::Layout { .. })));
         if is_newer_view || extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
             return Err(Refusal::NotUnderstood);
         }
