@@ -2,9 +2,9 @@
 //!
 //! They are in the history of the user who shared it. A name that the share has, or has had, hides an earlier one.
 
-use super::deleted::{self, Directory, FormerNames};
+use super::deleted::{self, Directory, FormerNames, is_stale_journal};
 use super::restore::{self, Mode, Source};
-use super::undelete::{JOURNAL_SUFFIXES, source_of};
+use super::undelete::source_of;
 use super::{is_internal, original, versions};
 use crate::remote::{RemoteError, Tree, Visited, child, gather};
 use crate::report::{Reporter, Silent, Work};
@@ -160,23 +160,6 @@ impl<'a> OriginalFolder<'a> {
         let output = Some(safe.map(|(name, version)| (child(&dir.shared.path, name), version.clone())).collect());
         Ok(Visited { output, children: subdirectories })
     }
-}
-
-/// Whether `name` is the journal of a database, and was not deleted together with it.
-fn is_stale_journal(
-    name: &Name,
-    version: &Version,
-    current: &BTreeMap<Name, Attr>,
-    deleted: &[(Name, Version)],
-) -> bool {
-    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| Name::new(name.as_bytes().strip_suffix(*suffix)?).ok());
-    let is_rollback = name.as_bytes().ends_with(JOURNAL_SUFFIXES[0]);
-    stem.is_some_and(|stem| {
-        current.contains_key(&stem)
-            || deleted
-                .iter()
-                .any(|(name, database)| *name == stem && (is_rollback || database.attr.version >= version.last.at))
-    })
 }
 
 fn below(dir: OsString, names: &[Name]) -> OsString {

@@ -9,13 +9,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::mutex::lock;
 use kfs_client::reply::HistoryPage;
 use proto::message::{Attr, FileKind, FormerEntry, HistoryRequest, Mark, Version};
-use proto::{Ino, Name};
+use proto::{Ino, Name, NamespaceId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::sync::Mutex;
 
 /// Small, because a walk lists many directories at once.
 const PREDECESSORS_IN_FLIGHT: usize = 8;
+/// The suffixes of SQLite's journals, starting with the rollback journal.
+const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
 
 /// The directories that have had one path.
 pub struct Directory {
@@ -29,6 +31,16 @@ pub struct Directory {
 pub struct FormerNames {
     latest: BTreeMap<Name, FormerEntry>,
     directories: BTreeMap<Name, BTreeSet<Ino>>,
+}
+
+/// What a search for deleted names needs of one [`Directory`].
+#[derive(Default)]
+pub(super) struct Contents {
+    pub current: BTreeMap<Name, Attr>,
+    pub former: FormerNames,
+    pub subdirectories: Vec<Directory>,
+    /// The current shared folders.
+    pub folders: Vec<(OsString, NamespaceId)>,
 }
 
 /// Lists the deleted names of a directory in name order, each with its last version.
@@ -88,6 +100,25 @@ impl Directory {
             }
         }
         Ok(None)
+    }
+
+    /// A directory that another client has just removed has no contents.
+    pub(super) async fn contents(&self, tree: &Tree) -> Result<Contents, RemoteError> {
+        let Some(ino) = self.live else { return Ok(Contents::default()) };
+        let (mut former, current) = match tokio::try_join!(self.former_names(tree, None), tree.entries(ino)) {
+            Err(RemoteError::NotFound { .. }) => return Ok(Contents::default()),
+            listed => listed?,
+        };
+        let (mut subdirectories, mut folders) = (Vec::new(), Vec::new());
+        for (name, attr) in current.iter().filter(|(name, attr)| attr.kind != FileKind::File && !is_internal(name)) {
+            let path = child(&self.path, name);
+            if attr.kind == FileKind::Dir {
+                subdirectories.push(former.directory(path, name, Some(attr)));
+            } else if let Some(share) = tree.folder_of(&path, attr).await? {
+                folders.push((path, share));
+            }
+        }
+        Ok(Contents { current, former, subdirectories, folders })
     }
 
     /// Lists the names that were deleted or renamed: all, or only `name`.
@@ -156,6 +187,25 @@ impl FormerNames {
             self.latest.insert(entry.name.clone(), entry);
         }
     }
+}
+
+/// Whether `name` is the journal of a database, and was not deleted together with it. SQLite would apply it to a
+/// later state of the database. `deleted` is in name order.
+pub(super) fn is_stale_journal(
+    name: &Name,
+    version: &Version,
+    current: &BTreeMap<Name, Attr>,
+    deleted: &[(Name, Version)],
+) -> bool {
+    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| Name::new(name.as_bytes().strip_suffix(*suffix)?).ok());
+    let Some(stem) = stem else { return false };
+    let Ok(index) = deleted.binary_search_by(|(name, _)| name.cmp(&stem)) else {
+        return current.get(&stem).is_some_and(|database| database.kind != FileKind::Dir);
+    };
+    let database = &deleted[index].1.attr;
+    // SQLite commits by deleting a rollback journal, even if the database does not change again.
+    let is_rollback = name.as_bytes().ends_with(JOURNAL_SUFFIXES[0]);
+    database.kind != FileKind::Dir && (is_rollback || database.version >= version.last.at)
 }
 
 /// The directories called `name` that were deleted from `dirs`.

@@ -1,48 +1,25 @@
 //! Chooses what `kfs undelete` brings back, and from which marks.
 
 mod command;
+mod refill;
 mod remaining;
+mod turn;
 
 pub use command::{Options, run};
+pub use refill::refill;
 
 use super::deleted::Directory;
-use super::restore::{Batch, Entry, Mode, Source, Target, folders};
+use super::restore::Source;
 use super::{emptying, versions};
-use crate::remote::place::{lookup, may_link_to_share};
-use crate::remote::{Advised, Fetch, RemoteError, Tree, Visited, child, is_connection_failure, names, path_of, walk};
+use crate::remote::place::may_link_to_share;
+use crate::remote::{Advised, Fetch, RemoteError, Tree, is_connection_failure, names, path_of};
 use crate::report::{Reporter, Work};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::{quoted, shown};
-use proto::message::{Attr, FileKind, Mark, Version};
-use proto::{Ino, Name, NamespaceId};
+use proto::message::{Attr, FileKind, Version};
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
-
-/// The suffixes of SQLite's journals. SQLite would apply an undeleted old journal to the current database.
-pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
-
-/// A name that `undelete -r` looks at.
-struct Candidate {
-    place: (Ino, Name),
-    /// The entry's path, and the directories that have had that path.
-    dir: Directory,
-    state: State,
-}
-
-enum State {
-    Present(Box<Attr>),
-    Deleted(Box<Version>),
-    /// The entry was passed to the restore, which may have skipped it.
-    Restored,
-}
-
-enum Finding {
-    Missing(Box<Entry>, Candidate),
-    /// A current or deleted shared folder.
-    Folder(OsString, NamespaceId),
-    Notice(String),
-}
+use std::ffi::OsStr;
 
 /// Fails if `path` is below a deleted shared folder. There the home's history has only the files from before sharing.
 async fn refuse_below_deleted_folder(tree: &Tree, path: &OsStr) -> Result<()> {
@@ -112,138 +89,11 @@ async fn last_version(tree: &Tree, path: &OsStr) -> Result<Option<Version>> {
     Ok(at_path.pop().into_iter().chain(in_parent).max_by_key(|version| version.last.at))
 }
 
-/// Brings back the deleted names in a directory and below it. Returns their number.
-pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
-    let tree = target.live;
-    let mut shared = Vec::new();
-    let refilled = async {
-        let batch = Batch::new(target, Mode::Keep, tree.session.mark_now().await?);
-        let top = Directory::open(tree, path, &tree.names(path)?).await?;
-        let (mut candidates, mut count) = (candidates_in(target, &top).await?, 0);
-        // A directory that comes back can have deleted names of its own.
-        while !candidates.is_empty() {
-            let (mut missing, mut restored) = (Vec::new(), Vec::new());
-            let note = |finding| {
-                match finding {
-                    Finding::Notice(text) => target.reporter.notice(text),
-                    Finding::Folder(path, share) => shared.push((path, share)),
-                    Finding::Missing(entry, candidate) => {
-                        restored.extend((entry.old.kind != FileKind::File).then_some(candidate));
-                        missing.push(*entry);
-                    }
-                }
-                Ok(())
-            };
-            let progress = target.reporter.progress(Work::Entries("searching"));
-            progress.set_length(candidates.len() as u64);
-            walk(candidates, &progress, |candidate| examine(target, candidate, &progress), note).await?;
-            drop(progress);
-            count += missing.len();
-            batch.restore(missing).await?;
-            candidates = restored;
-        }
-        batch.finish(path).await?;
-        anyhow::Ok(count)
-    };
-    let mut count = refilled.await.map_err(|error| unfinished(error, path))?;
-    for (path, id) in shared {
-        if tree.find(&path).await?.is_none() {
-            // A folder that is elsewhere now has only moved.
-            let mut vacant = tree.own_shares().await?.into_iter().filter(|it| it.folder.link().is_none());
-            let Some(share) = &vacant.find(|it| it.namespace == id) else { continue };
-            folders::create(tree, &path, share).await?;
-            count += 1;
-        }
-        let share = tree.enter_share(&path, id, names(&path)?.len()).await?;
-        count += Box::pin(refill(Target { live: &share, ..target }, &path)).await?;
-    }
-    Ok(count)
-}
-
 /// Puts the advice after the cause, because a retry fails again until the user has removed that.
 pub(super) fn unfinished(error: anyhow::Error, path: &OsStr) -> anyhow::Error {
     let advice = format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path));
     // `Advised` would hide an outage from the command's other paths.
     if is_connection_failure(&error) { error.context(advice) } else { Advised::wrap(error, advice) }
-}
-
-async fn examine(
-    target: Target<'_>,
-    candidate: Candidate,
-    progress: &ProgressBar,
-) -> Result<Visited<Candidate, Finding>> {
-    let (live, Candidate { place, mut dir, state }) = (target.live, candidate);
-    let current = match state {
-        State::Present(attr) => Some(*attr),
-        State::Restored => lookup(&live.session, place.0, &place.1).await?,
-        State::Deleted(version) => {
-            if let Some(share) = live.at(version.last).folder_of(&dir.path, &version.attr).await? {
-                return Ok(Visited::leaf(Some(Finding::Folder(dir.path, share))));
-            }
-            let Source { mark, attr, .. } = source_of(live, &dir.path, *version, progress).await?;
-            let entry = Entry { path: dir.path.clone(), place: Some(place.clone()), mark, old: attr, current: None };
-            let restored = Candidate { place, dir, state: State::Restored };
-            return Ok(Visited::leaf(Some(Finding::Missing(Box::new(entry), restored))));
-        }
-    };
-    if let Some(attr) = &current
-        && let Some(share) = live.folder_of(&dir.path, attr).await?
-    {
-        return Ok(Visited::leaf(Some(Finding::Folder(dir.path, share))));
-    }
-    let reason = match current {
-        Some(Attr { kind: FileKind::Dir, .. }) if place.1.as_bytes() == b".git" => {
-            "old locks and refs would damage it; use `kfs restore --at WHEN`"
-        }
-        Some(Attr { kind: FileKind::Dir, ino, .. }) if !super::is_internal(&place.1) => {
-            dir.live = Some(ino);
-            return Ok(Visited { output: None, children: candidates_in(target, &dir).await? });
-        }
-        _ => return Ok(Visited::leaf(None)),
-    };
-    Ok(Visited::leaf(Some(Finding::Notice(format!("skipped the deleted names in {}: {reason}", shown(&dir.path))))))
-}
-
-/// The deleted names of a directory, and the current ones that may have more below them.
-async fn candidates_in(Target { live, leftovers, reporter }: Target<'_>, dir: &Directory) -> Result<Vec<Candidate>> {
-    let ino = dir.live.with_context(|| format!("{} was deleted meanwhile", shown(&dir.path)))?;
-    let (mut former, mut names) = tokio::try_join!(dir.former_names(live, None), live.entries(ino))?;
-    leftovers.discard(&live.session, ino, names.keys()).await;
-    let present = names.iter().filter(|(_, attr)| attr.kind != FileKind::File);
-    let mut states = Vec::from_iter(present.map(|(name, attr)| (name.clone(), State::Present(Box::new(attr.clone())))));
-    let deleted = former.deleted(&names);
-    names.extend(deleted.iter().map(|(name, version)| (name.clone(), version.attr.clone())));
-    for (name, version) in deleted {
-        if is_stale_journal(live, dir, &name, version.last, &names).await? {
-            let path = shown(child(&dir.path, &name));
-            reporter.notice(format!("skipped {path}: an old journal would damage its database"));
-        } else {
-            states.push((name, State::Deleted(Box::new(version))));
-        }
-    }
-    let candidate = |(name, state)| Candidate {
-        dir: former.directory(child(&dir.path, &name), &name, None),
-        place: (ino, name),
-        state,
-    };
-    Ok(states.into_iter().map(candidate).collect())
-}
-
-/// Whether `name` is the journal of one of `names`, and was not deleted together with it.
-async fn is_stale_journal(
-    tree: &Tree,
-    dir: &Directory,
-    name: &Name,
-    mark: Mark,
-    names: &BTreeMap<Name, Attr>,
-) -> Result<bool> {
-    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| Name::new(name.as_bytes().strip_suffix(*suffix)?).ok());
-    let Some(database) = stem.and_then(|stem| names.get(&stem)).filter(|attr| attr.kind == FileKind::File) else {
-        return Ok(false);
-    };
-    // SQLite commits by deleting a rollback journal, even if the database does not change again.
-    let is_rollback = name.as_bytes().ends_with(JOURNAL_SUFFIXES[0]);
-    Ok(is_rollback || database.version >= mark.at || tree.linked_inode(&dir.path, database.ino).await?.is_some())
 }
 
 /// The state to undelete. For a directory, that is the state before the removals that emptied it.

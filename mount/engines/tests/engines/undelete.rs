@@ -22,11 +22,11 @@ use std::sync::Mutex;
 #[test]
 fn the_start_of_a_paused_removal_is_named_at_any_depth() {
     with_cluster(async |home, _, dir| {
-        write(home, &["/p/src/one/1", "/p/src/two/2", "/p/team/sub/3", "/p/team/sub/4", "/p/team/private"]).await?;
-        remove(home, &["/p/team/private"]).await?;
-        members::grant(home, path("/p/team"), &grant_to_bob(dir), &Silent).await?;
-        members::revoke(home, path("/p/team"), user_name(User::Bob)).await?;
-        remove(home, &["/p/team/sub/3"]).await?;
+        write(home, &["/p/src/one/1", "/p/src/two/2", "/p/crew/sub/3", "/p/crew/sub/4", "/p/crew/private"]).await?;
+        remove(home, &["/p/crew/private"]).await?;
+        members::grant(home, path("/p/crew"), &grant_to_bob(dir), &Silent).await?;
+        members::revoke(home, path("/p/crew"), user_name(User::Bob)).await?;
+        remove(home, &["/p/crew/sub/3"]).await?;
         remove(home, &["/p/src/one"]).await?;
         remove(home, &["/p"]).await?;
         let said = Said::default();
@@ -34,12 +34,12 @@ fn the_start_of_a_paused_removal_is_named_at_any_depth() {
         let notices = said.take();
         assert!(notices[0].contains("deleted earlier (3)") && notices[0].contains("kfs undelete -r /p"), "{notices:?}");
         let named = Vec::from_iter(notices[1..].iter().filter_map(|line| line.trim().split(',').next()));
-        assert_eq!(named, ["/p/src/one", "/p/team/sub/3", "/p/team/private"]);
+        assert_eq!(named, ["/p/src/one", "/p/crew/sub/3", "/p/crew/private"]);
         assert_eq!(existing(home, &named).await?, [""; 0]);
 
         bring_back(home, &named[..2], &said).await?;
         assert_eq!(said.take(), [""; 0]);
-        let all = ["/p/src/one/1", "/p/src/two/2", "/p/team/sub/3", "/p/team/sub/4"];
+        let all = ["/p/src/one/1", "/p/src/two/2", "/p/crew/sub/3", "/p/crew/sub/4"];
         assert_eq!(existing(home, &all).await?, all);
         Ok(())
     });
@@ -65,21 +65,21 @@ fn only_the_latest_of_many_remaining_names_are_printed() {
 #[test]
 fn an_emptied_shared_folder_gets_back_only_its_last_removal() {
     with_cluster(async |home, _, dir| {
-        let files = ["/team/plan", "/team/sub/draft", "/team/sub/secret"];
+        let files = ["/crew/plan", "/crew/sub/draft", "/crew/sub/secret"];
         write(home, &files).await?;
-        members::grant(home, path("/team"), &grant_to_bob(dir), &Silent).await?;
+        members::grant(home, path("/crew"), &grant_to_bob(dir), &Silent).await?;
         remove(home, &files[2..]).await?;
-        assert!(remove(home, &["/team"]).await.is_err());
-        let root = home.open(path("/team")).await?;
+        assert!(remove(home, &["/crew"]).await.is_err());
+        let root = home.open(path("/crew")).await?;
         let change = AttrChange { mode: Some(0o700), ..AttrChange::default() };
         root.tree.call(&root.path, Op::Upload(Upload::Setattr { ino: root.attr.ino, change })).await?;
 
         let said = Said::default();
-        bring_back(home, &["/team"], &said).await?;
+        bring_back(home, &["/crew"], &said).await?;
         assert_eq!(existing(home, &files).await?, files[..2]);
         assert!(said.take()[1].contains(files[2]));
-        assert_eq!(home.open(path("/team")).await?.attr.mode, 0o700);
-        assert!(bring_back(home, &["/team"], &said).await.unwrap_err().to_string().contains("never overwrites"));
+        assert_eq!(home.open(path("/crew")).await?.attr.mode, 0o700);
+        assert!(bring_back(home, &["/crew"], &said).await.unwrap_err().to_string().contains("never overwrites"));
         Ok(())
     });
 }
@@ -102,14 +102,30 @@ fn a_directory_that_no_removal_has_emptied_stays_empty() {
 #[test]
 fn a_path_below_a_removed_shared_folder_is_refused() {
     with_cluster(async |home, _, dir| {
-        write(home, &["/a/b/team/sub/plan"]).await?;
-        members::grant(home, path("/a/b/team"), &grant_to_bob(dir), &Silent).await?;
-        members::revoke(home, path("/a/b/team"), user_name(User::Bob)).await?;
-        for removed in ["/a/b/team", "/a"] {
+        write(home, &["/a/b/crew/sub/plan"]).await?;
+        members::grant(home, path("/a/b/crew"), &grant_to_bob(dir), &Silent).await?;
+        members::revoke(home, path("/a/b/crew"), user_name(User::Bob)).await?;
+        for removed in ["/a/b/crew", "/a"] {
             remove(home, &[removed]).await?;
-            let error = bring_back(home, &["/a/b/team/sub/plan"], &Silent).await.unwrap_err();
-            assert!(error.to_string().contains("`kfs undelete /a/b/team` first"), "{error:#}");
+            let error = bring_back(home, &["/a/b/crew/sub/plan"], &Silent).await.unwrap_err();
+            assert!(error.to_string().contains("`kfs undelete /a/b/crew` first"), "{error:#}");
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_refill_skips_only_the_journals_that_do_not_match_their_database() {
+    with_cluster(async |home, _, _| {
+        let back = ["/d/both", "/d/both-wal", "/d/dir/file", "/d/dir-wal", "/d/later"];
+        let stale = ["/d/both-journal", "/d/kept-wal", "/d/later-wal"];
+        write(home, &[&back[..], &stale, &["/d/kept"]].concat()).await?;
+        remove(home, &stale).await?;
+        write(home, &["/d/later"]).await?;
+        remove(home, &back).await?;
+        let target = Target { live: home, leftovers: &Leftovers::default(), reporter: &Silent };
+        undelete::refill(target, path("/d")).await?;
+        assert_eq!(existing(home, &[&back[..], &stale].concat()).await?, back);
         Ok(())
     });
 }
@@ -128,7 +144,7 @@ fn many_paths_cost_about_as_much_as_one() {
         remove(near, &dirs).await?;
         assert_eq!(within(14, "10 files", bring_back(far, &files, &Silent)).await?, files);
         assert_eq!(within(14, "nine levels", bring_back(far, &deep, &Silent)).await?, deep);
-        assert_eq!(within(45, "10 directories", bring_back(far, &dirs, &Silent)).await?, dirs);
+        assert_eq!(within(26, "10 directories", bring_back(far, &dirs, &Silent)).await?, dirs);
         Ok(())
     });
 }
@@ -154,20 +170,37 @@ fn paths_share_their_missing_parents_and_survive_a_failure() {
 }
 
 #[test]
+fn directories_from_several_marks_report_in_the_order_of_their_paths() {
+    with_cluster(async |near, far, _| {
+        let kept = ["/slow/1/2/3/kept", "/quick/kept"];
+        let gone = ["/slow/1/2/3/gone", "/quick/gone"];
+        write(near, &[kept, gone].concat()).await?;
+        remove(near, &gone).await?;
+        remove(near, &["/quick"]).await?;
+        remove(near, &["/slow"]).await?;
+        let said = Said::default();
+        bring_back(far, &["/slow", "/quick"], &said).await?;
+        let notices = said.take();
+        assert!(notices[1].contains(gone[0]) && notices[3].contains(gone[1]), "{notices:?}");
+        assert_eq!(existing(near, &[kept, gone].concat()).await?, kept);
+        Ok(())
+    });
+}
+
+#[test]
 fn questions_come_one_at_a_time() {
     with_cluster(async |home, _, dir| {
-        let files = ["/team/a/1", "/team/b/2"];
+        let files = ["/crew/a/1", "/crew/b/2"];
         write(home, &files).await?;
-        remove(home, &["/team/a", "/team/b"]).await?;
+        remove(home, &["/crew/a", "/crew/b"]).await?;
         sleep_ms(10_000).await;
-        members::grant(home, path("/team"), &grant_to_bob(dir), &Silent).await?;
+        members::grant(home, path("/crew"), &grant_to_bob(dir), &Silent).await?;
         let said = Said::default();
-        bring_back(home, &["/team/a", "/team/b"], &said).await?;
+        bring_back(home, &["/crew/a", "/crew/b"], &said).await?;
         let notices = said.take();
         assert_eq!(notices.len(), 10, "{notices:?}");
-        for question in notices.chunks(5) {
-            let dir = question[0].split(' ').next().context("no path")?;
-            assert!(question[1..3].iter().all(|line| line.contains(dir)), "{notices:?}");
+        for (question, dir) in notices.chunks(5).zip(["/crew/a", "/crew/b"]) {
+            assert!(question[..3].iter().all(|line| line.contains(dir)), "{notices:?}");
             assert_eq!(question[3..], ["asked", "answered"]);
         }
         assert_eq!(existing(home, &files).await?, files);

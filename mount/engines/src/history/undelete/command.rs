@@ -1,23 +1,23 @@
 //! Runs `kfs undelete` for many paths at once, and asks before it publishes what was deleted before sharing.
 
-use super::remaining::Remaining;
-use super::{find_source, refill, refuse_below_deleted_folder};
+use super::turn::Turn;
+use super::{find_source, refill, refuse_below_deleted_folder, remaining};
 use crate::arguments::in_order;
 use crate::history::before_sharing::{OriginalFolder, PUBLISHES, list_published};
 use crate::history::original;
 use crate::history::restore::{self, Mode, Source, Target};
 use crate::history::when::version_id;
 use crate::remote::Tree;
-use crate::report::{Failures, Reporter};
+use crate::report::Failures;
 use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use kfs_base::escape::{quoted, shown};
 use proto::NamespaceId;
-use proto::message::FileKind;
+use proto::message::{FileKind, Mark};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::pin::pin;
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard, watch};
 
 #[derive(Clone, Copy, Default)]
 pub struct Options {
@@ -37,45 +37,40 @@ pub async fn run(
     options: Options,
     restored: impl Fn(usize, String),
 ) -> Result<()> {
-    let shared = Shared::default();
-    let start = |index| {
-        let job = Job { home, options, shared: &shared, index, path: &paths[index], restored: &restored };
-        job.run()
+    let marks = &Marks::default();
+    let finished = &watch::Sender::new(0);
+    let restored = &restored;
+    let start = |index: usize| async move {
+        let turn = Turn::new(home.reporter, finished, index);
+        let home = Target { reporter: &turn, ..home };
+        let result = Job { home, options, marks, index, path: &paths[index], restored }.run().await;
+        (turn, result)
     };
     let mut results = pin!(in_order(0..paths.len(), |index| [&paths[*index]], start));
     let failures = Failures::new(home.reporter);
-    while let Some(result) = results.next().await {
-        if let Some(Some(remaining)) = failures.check(result)? {
-            remaining.report(home.reporter);
-        }
+    while let Some((turn, result)) = results.next().await {
+        drop(turn);
+        failures.check(result)?;
+        finished.send_modify(|count| *count += 1);
     }
     failures.finish()
-}
-
-#[derive(Default)]
-struct Shared {
-    /// The namespaces in which the command has set its mark.
-    marked: Mutex<BTreeSet<NamespaceId>>,
-    /// A question has this alone, so that no other question, notice or progress bar covers it.
-    terminal: RwLock<()>,
 }
 
 /// The work for one path.
 struct Job<'a> {
     home: Target<'a>,
     options: Options,
-    shared: &'a Shared,
+    marks: &'a Marks,
     index: usize,
     path: &'a OsStr,
     restored: &'a dyn Fn(usize, String),
 }
 
 impl Job<'_> {
-    /// Returns the names that are still deleted below a directory.
-    async fn run(self) -> Result<Option<Remaining>> {
+    async fn run(self) -> Result<()> {
         let Job { home, path, .. } = self;
         let live = home.live.enter(path).await?;
-        self.set_mark(&live).await?;
+        self.marks.set(&live).await?;
         let source = Box::pin(self.find_source(&live)).await?;
         let kind = source.as_ref().map_or(FileKind::Dir, |source| source.attr.kind);
         if let Some(source) = source {
@@ -84,49 +79,33 @@ impl Job<'_> {
         // The path may have become the root of a share again.
         let entered = if kind == FileKind::Symlink { home.live.enter(path).await? } else { live.clone() };
         if kind != FileKind::Dir && entered.root == live.root {
-            return Ok(None);
+            return Ok(());
         }
-        let terminal = self.shared.terminal.read().await;
         if !self.options.recursive {
-            return Ok(Some(Box::pin(Remaining::find(home, &entered, path)).await?));
+            return Box::pin(remaining::report(home, &entered, path)).await;
         }
         let count = Box::pin(refill(Target { live: &entered, ..home }, path)).await?;
-        drop(terminal);
         let plural = if count == 1 { "" } else { "s" };
         (self.restored)(self.index, format!("{count} deleted name{plural} below {}", shown(path)));
-        Box::pin(self.refill_from_before_sharing(&entered)).await?;
-        Ok(None)
-    }
-
-    /// Makes the history include the deletions that mounts have not sent yet.
-    async fn set_mark(&self, live: &Tree) -> Result<()> {
-        let mut marked = self.shared.marked.lock().await;
-        if !marked.contains(&live.root.namespace()) {
-            live.session.mark_now().await?;
-            marked.insert(live.root.namespace());
-        }
-        Ok(())
+        Box::pin(self.refill_from_before_sharing(&entered)).await
     }
 
     /// Searches the path's own history, and then that from before sharing.
     async fn find_source(&self, live: &Tree) -> Result<Option<Source>> {
         let Job { home: Target { live: home, reporter, .. }, path, options, .. } = *self;
-        let terminal = self.shared.terminal.read().await;
         let (allowed, found) =
             tokio::join!(refuse_below_deleted_folder(live, path), find_source(live, path, options.recursive, reporter));
         allowed?;
         let Err(error) = found else { return found };
         let Some(folder) = OriginalFolder::open(home, live, path).await? else { return Err(error) };
         let source = folder.find_source(path).await?.ok_or(error)?;
-        let notice =
-            format!("{} was deleted before the folder was shared; members can read what you restore", shown(path));
+        reporter.notice(format!(
+            "{} was deleted before the folder was shared; members can read what you restore",
+            shown(path)
+        ));
         if source.attr.kind != FileKind::Dir {
-            reporter.notice(notice);
             return Ok(Some(source));
         }
-        drop(terminal);
-        let _terminal = self.shared.terminal.write().await;
-        reporter.notice(notice);
         list_published(live, path, &source, reporter).await?;
         let version = original::qualify(version_id(&source.mark), true);
         let remedy = format!("to confirm that, run `kfs restore {} --at {version}`", quoted(path));
@@ -140,7 +119,6 @@ impl Job<'_> {
         let Some(folder) = OriginalFolder::open(self.home.live, live, self.path).await? else { return Ok(()) };
         // A directory that comes back can have deleted names of its own.
         loop {
-            let terminal = self.shared.terminal.read().await;
             let deleted = folder.deleted_below(self.path, reporter).await?;
             if deleted.is_empty() {
                 return Ok(());
@@ -151,8 +129,6 @@ impl Job<'_> {
                 reporter.notice(format!("{skipped}; to publish them, name each one or use a terminal"));
                 return Ok(());
             }
-            drop(terminal);
-            let terminal = self.shared.terminal.write().await;
             reporter.notice("these were deleted before the folder was shared:".to_owned());
             let mut sources = Vec::new();
             for (path, version) in deleted {
@@ -164,7 +140,6 @@ impl Job<'_> {
                 reporter.notice(skipped);
                 return Ok(());
             }
-            drop(terminal);
             for (path, source) in sources {
                 self.restore(live, &path, source).await?;
             }
@@ -172,25 +147,44 @@ impl Job<'_> {
     }
 
     async fn restore(&self, live: &Tree, path: &OsStr, source: Source) -> Result<()> {
-        let _terminal = self.shared.terminal.read().await;
         let text = format!("{} from version {}", shown(path), source.describe());
-        let quiet = WithoutProgress(self.home.reporter);
-        let reporter: &dyn Reporter = if source.attr.kind == FileKind::File { &quiet } else { self.home.reporter };
-        Box::pin(restore::run(Target { live, reporter, ..self.home }, path, source, Mode::Keep)).await?;
+        let _held =
+            if source.attr.kind == FileKind::Dir { Some(self.marks.share_hold(source.mark).await) } else { None };
+        Box::pin(restore::run(Target { live, ..self.home }, path, source, Mode::Keep)).await?;
         (self.restored)(self.index, text);
         Ok(())
     }
 }
 
-/// Keeps hundreds of concurrent files from drawing a progress bar each.
-struct WithoutProgress<'a>(&'a dyn Reporter);
+/// The marks that the paths of one command share.
+#[derive(Default)]
+struct Marks {
+    /// The namespaces in which the command has set its mark.
+    marked: Mutex<BTreeSet<NamespaceId>>,
+    /// The source of the directories that are being restored.
+    held: RwLock<Option<Mark>>,
+}
 
-impl Reporter for WithoutProgress<'_> {
-    fn notice(&self, text: String) {
-        self.0.notice(text);
+impl Marks {
+    /// Makes the history include the deletions that mounts have not sent yet.
+    async fn set(&self, live: &Tree) -> Result<()> {
+        let mut marked = self.marked.lock().await;
+        if !marked.contains(&live.root.namespace()) {
+            live.session.mark_now().await?;
+            marked.insert(live.root.namespace());
+        }
+        Ok(())
     }
 
-    fn failure(&self, error: &anyhow::Error) {
-        self.0.failure(error);
+    /// Waits for the directories that come from other marks. A session has one hold, so they would lose theirs.
+    async fn share_hold(&self, source: Mark) -> RwLockReadGuard<'_, Option<Mark>> {
+        let held = self.held.read().await;
+        if *held == Some(source) {
+            return held;
+        }
+        drop(held);
+        let mut held = self.held.write().await;
+        *held = Some(source);
+        held.downgrade()
     }
 }
