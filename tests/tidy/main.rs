@@ -319,13 +319,14 @@ fn filesystem_components_export_no_mutex_guard() {
 }
 
 /// The modules of `mount/engines`, and the modules that each may use.
-const ENGINES: [(&str, &[&str]); 8] = [
-    ("shares", &["history", "transfer", "arguments", "remote", "report"]),
-    ("moves", &["history", "arguments", "remote", "report"]),
+const ENGINES: [(&str, &[&str]); 9] = [
+    ("shares", &["history", "transfer", "job", "arguments", "remote", "report"]),
+    ("moves", &["history", "job", "arguments", "remote", "report"]),
     ("concatenate", &["transfer", "remote", "report"]),
     ("watch", &["history", "remote"]),
-    ("history", &["arguments", "remote", "report"]),
-    ("transfer", &["arguments", "remote", "report"]),
+    ("history", &["job", "arguments", "remote", "report"]),
+    ("transfer", &["job", "arguments", "remote", "report"]),
+    ("job", &["remote", "report"]),
     ("arguments", &["remote"]),
     ("remote", &[]),
 ];

@@ -12,7 +12,8 @@ use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::transfer::{self, Action, Change, Options, TargetMode};
+use kfs_engines::job::{Change, Effect};
+use kfs_engines::transfer::{self, Options, TargetMode};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -46,12 +47,12 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     );
     let (own_files, found) = (own_files::list(Some(&config)), RefCell::new(BTreeMap::new()));
     let filter = args.filter.read()?;
-    let note = |Change { action, path, is_dir }: Change<'_>| {
-        if is_dir && action != Action::Replace && filter.picks_files() {
+    let note = |Change { effect, path, is_dir }: Change<'_>| {
+        if is_dir && effect != Effect::Replace && filter.picks_files() {
             return;
         }
         let below = path.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
-        found.borrow_mut().insert(below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned(), action);
+        found.borrow_mut().insert(below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned(), effect);
     };
     let options = Options {
         recursive: is_dir,
@@ -76,7 +77,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         home.open(&args.remote).await?;
         transfer::put(home, uploaders, &[local.into()], &args.remote, options, &Terminal::new(true)).await
     });
-    let printed = found.borrow().iter().try_for_each(|(path, action)| print(path, *action, args.json));
+    let printed = found.borrow().iter().try_for_each(|(path, effect)| print(path, *effect, args.json));
     compared.map_err(|error| explain_missing(error, from_ref(&args.remote)))?;
     if let Err(error @ PrintError::Failed(_)) = printed {
         return Err(error.into());
@@ -85,11 +86,11 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     Ok(())
 }
 
-fn print(path: &Path, action: Action, is_json: bool) -> Result<(), PrintError> {
-    let status = match action {
-        Action::Create => "local-only",
-        Action::Replace => "differs",
-        Action::Delete => "remote-only",
+fn print(path: &Path, effect: Effect, is_json: bool) -> Result<(), PrintError> {
+    let status = match effect {
+        Effect::Create => "local-only",
+        Effect::Replace => "differs",
+        Effect::Delete => "remote-only",
     };
     match is_json {
         true => outln!("{}", with_path(serde_json::json!({ "status": status }), path.as_os_str())),

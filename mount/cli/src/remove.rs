@@ -9,17 +9,14 @@ use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_client::connect::Access;
-use kfs_engines::remote::{Advised, Pattern, RemoteError, Removal, Removed, Selection, Tree};
-use kfs_engines::report::{Failures, Reporter, Work};
+use kfs_engines::job::{Change, Extra, Fate, Removal, Settings, Top};
+use kfs_engines::remote::{Advised, Pattern, RemoteError, Tree, VISITS_IN_FLIGHT};
+use kfs_engines::report::{Failures, Reporter};
+use kfs_engines::transfer::Filter;
 use kfs_engines::transfer::exclude::Root;
-use kfs_engines::transfer::{Action, Change, Filter};
-use proto::message::Attr;
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
 use std::slice::from_ref;
-
-const FILES_IN_FLIGHT: usize = 64;
 
 #[derive(clap::Args)]
 pub(super) struct RmArgs {
@@ -47,15 +44,6 @@ pub(super) struct RmArgs {
     filter: FilterFlags,
 }
 
-struct Remover<'a> {
-    home: &'a Tree,
-    args: &'a RmArgs,
-    filter: &'a Filter,
-    terminal: &'a Terminal,
-    failures: Failures<'a>,
-    has_removed: Cell<bool>,
-}
-
 pub(super) fn run(args: &RmArgs) -> Result<()> {
     let filter = &args.filter.read()?;
     // An unset variable would otherwise mean the root.
@@ -67,17 +55,38 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
     );
     with_paths(&args.access, &args.paths, Intent::Change, async |home| {
         let terminal = &Terminal::new(!args.recursive);
-        let remover =
-            Remover { home, args, filter, terminal, failures: Failures::new(terminal), has_removed: false.into() };
+        let (failures, has_removed) = (Failures::new(terminal), Cell::new(false));
         let paths = if args.glob { home.expand(&args.paths).await? } else { args.paths.clone() };
-        // Trees go one by one, because they may overlap.
-        let in_flight = if args.recursive { 1 } else { FILES_IN_FLIGHT };
-        let mut removals = stream::iter(&paths).map(|path| remover.remove(path)).buffered(in_flight);
-        while let Some(removed) = removals.next().await {
-            remover.failures.check(removed)?;
+        let count = if args.glob { usize::MAX } else { paths.len() };
+        let root = |origin: usize, is_dir| Root::remote(paths[origin].as_ref(), is_dir, count);
+        let roots = Vec::from_iter((0..paths.len()).map(|origin| [root(origin, false), root(origin, true)]));
+        let select = |extra: Extra<'_>| fate(filter, &roots[extra.origin], extra);
+        let on_change = |change: Change<'_>| {
+            has_removed.set(true);
+            if args.verbose || args.dry_run {
+                terminal.print_change(change);
+            }
+        };
+        let removal = Removal {
+            recursive: args.recursive,
+            select: if filter.is_empty() { None } else { Some(&select) },
+            settings: Settings { dry_run: args.dry_run, on_change: Some(&on_change), ..Settings::default() },
+        };
+        let find = async |origin: usize| {
+            filter.check(&roots[origin][1])?;
+            match removal.find(home, &paths[origin], origin).await {
+                Err(error @ RemoteError::NotFound { .. }) => check_missing(home, args, &paths[origin], error).await,
+                top => Ok(Some(top?)),
+            }
+        };
+        let mut found = stream::iter(0..paths.len()).map(find).buffered(VISITS_IN_FLIGHT);
+        let mut tops = Vec::new();
+        while let Some(top) = found.next().await {
+            tops.extend(failures.check(top)?.flatten());
         }
-        remover.failures.finish()?;
-        if !filter.include.is_empty() && !remover.has_removed.get() && !args.force {
+        removal.run(tops, terminal, &failures).await?;
+        failures.finish()?;
+        if !filter.include.is_empty() && !has_removed.get() && !args.force {
             terminal.notice(NOTHING_INCLUDED.to_owned());
         }
         terminal.check_output()
@@ -92,51 +101,26 @@ pub(super) async fn suggest_glob(home: &Tree, path: &OsStr, command: &str) -> Re
     Ok(())
 }
 
-impl Remover<'_> {
-    async fn remove(&self, top: &OsString) -> Result<()> {
-        let Remover { home, args, filter, .. } = *self;
-        let count = if args.glob { usize::MAX } else { args.paths.len() };
-        let [file, dir] = [false, true].map(|is_dir| Root::remote(top.as_ref(), is_dir, count));
-        filter.check(&dir)?;
-        let select = |path: &Path, attr: &Attr, is_dir: bool| {
-            self.select(if path == top && !is_dir { &file } else { &dir }, path, attr, is_dir)
-        };
-        let select = Some(select).filter(|_| !filter.is_empty());
-        let removal = Removal { recursive: args.recursive, dry_run: args.dry_run, select };
-        let progress = self.terminal.progress(Work::Entries("removing"));
-        let missing = match home.remove_with(top, &removal, &progress, |path, removed| self.report(path, removed)).await
-        {
-            Err(error @ RemoteError::NotFound { .. }) => error,
-            removed => return Ok(removed?),
-        };
-        // Even with -f, do not report success if the user means files that still exist.
-        suggest_glob(home, top, "rm").await?;
-        let error = explain_missing(missing.into(), from_ref(top));
-        let is_local = !error.is::<RemoteError>();
-        if is_local && Pattern::base_dir(top).is_some() {
-            return Err(if args.glob { error } else { Advised::wrap(error, "patterns expand only with --glob") });
-        }
-        let exists_locally = is_local && std::fs::symlink_metadata(top).is_ok();
-        if args.force && !exists_locally { Ok(()) } else { Err(error) }
+/// Even with -f, a missing path fails if the user means files that still exist.
+async fn check_missing(home: &Tree, args: &RmArgs, top: &OsString, missing: RemoteError) -> Result<Option<Top>> {
+    suggest_glob(home, top, "rm").await?;
+    let error = explain_missing(missing.into(), from_ref(top));
+    let is_local = !error.is::<RemoteError>();
+    if is_local && Pattern::base_dir(top).is_some() {
+        return Err(if args.glob { error } else { Advised::wrap(error, "patterns expand only with --glob") });
     }
+    let exists_locally = is_local && std::fs::symlink_metadata(top).is_ok();
+    if args.force && !exists_locally { Ok(None) } else { Err(error) }
+}
 
-    fn select(&self, top: &Root, path: &Path, attr: &Attr, is_dir: bool) -> Selection {
-        match is_dir {
-            _ if self.filter.excludes(top, path, is_dir) => Selection::Keep,
-            true if self.filter.picks_files() => Selection::Search,
-            false if !self.filter.picks(top, path, attr.size, attr.mtime) => Selection::Keep,
-            _ => Selection::Remove,
-        }
-    }
-
-    fn report(&self, path: &OsStr, removed: Removed) {
-        let is_dir = matches!(removed, Removed::Dir);
-        if let Removed::Failed(error) = removed {
-            return self.failures.add(error.into());
-        }
-        self.has_removed.set(true);
-        if self.args.verbose || self.args.dry_run {
-            self.terminal.print_change(Change { action: Action::Delete, path: path.as_ref(), is_dir });
-        }
+/// The roots are those of the command's path as a file and as a directory.
+fn fate(filter: &Filter, [file, dir]: &[Root; 2], Extra { path, node, .. }: Extra<'_>) -> Fate {
+    let facts = node.facts();
+    let top = if path == dir.path() && !facts.is_dir() { file } else { dir };
+    match facts.is_dir() {
+        is_dir if filter.excludes(top, path, is_dir) => Fate::Spare,
+        true if filter.picks_files() => Fate::Search,
+        false if !filter.picks(top, path, node.size(), facts.mtime) => Fate::Spare,
+        _ => Fate::Delete,
     }
 }

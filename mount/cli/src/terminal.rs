@@ -6,8 +6,8 @@ use kfs_base::consent;
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use kfs_base::print::PrintError;
+use kfs_engines::job::{Change, Effect};
 use kfs_engines::report::{Reporter, Work};
-use kfs_engines::transfer::{Action, Change};
 use std::sync::Mutex;
 
 #[derive(Default)]
@@ -31,8 +31,8 @@ impl Terminal {
     }
 
     /// Prints the line of `-v` and `--dry-run` on stdout, above the progress bars.
-    pub fn print_change(&self, Change { action, path, is_dir }: Change<'_>) {
-        let verb = if action == Action::Delete { "deleting " } else { "" };
+    pub fn print_change(&self, Change { effect, path, is_dir }: Change<'_>) {
+        let verb = if effect == Effect::Delete { "deleting " } else { "" };
         let path = shown(path);
         let slash = if is_dir && !path.ends_with('/') { "/" } else { "" };
         if let Err(error @ PrintError::Failed(_)) = self.bars.suspend(|| kfs_base::outln!("{verb}{path}{slash}")) {

@@ -10,11 +10,13 @@
 //!
 //! 1. `remote.rs`: resolves paths, now or at a mark.
 //! 2. `remote/walk.rs`: walks a tree with many requests in flight.
-//! 3. `transfer/upload.rs`: uploads and publishes a file.
+//! 3. `job.rs`: plans and runs an operation on a tree.
+//! 4. `transfer/upload.rs`: uploads and publishes a file.
 
 pub mod arguments;
 pub mod concatenate;
 pub mod history;
+pub mod job;
 pub mod moves;
 pub mod remote;
 pub mod report;

@@ -28,7 +28,7 @@ pub use path::{
     is_temporary, join, means_directory, moved_name, names, path_of,
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
-pub use remove::{Removal, Removed, Selection};
+pub(crate) use remove::refuse_dot;
 pub(crate) use tree::{ExtentPage, Fetch, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::{Breakdown, Usage};

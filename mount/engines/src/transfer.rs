@@ -14,7 +14,6 @@ mod file_list;
 mod filter;
 pub mod flow;
 mod get;
-pub mod mass_deletion;
 mod mirror;
 pub mod own_files;
 pub mod partial;
@@ -34,6 +33,7 @@ pub use put::{UnreadableSource, Uploaders, put, put_one};
 pub use stream::{is_standard_input, write_entry, write_range};
 pub use target::TargetMode;
 
+use crate::job::{Change, Effect};
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, is_generated};
 use crate::report::Reporter;
@@ -91,20 +91,6 @@ pub struct Options<'a> {
     pub index: Option<&'a delta::Index>,
 }
 
-/// A transfer's effect on one path at its target.
-pub struct Change<'a> {
-    pub action: Action,
-    pub path: &'a Path,
-    pub is_dir: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
-    Create,
-    Replace,
-    Delete,
-}
-
 /// The progress of a transfer.
 #[derive(Default)]
 pub struct Totals {
@@ -120,13 +106,13 @@ pub struct Totals {
 }
 
 impl Options<'_> {
-    fn report(&self, action: Action, path: impl AsRef<Path>, is_dir: bool) {
-        self.on_change.iter().for_each(|on_change| on_change(Change { action, path: path.as_ref(), is_dir }));
+    fn report(&self, effect: Effect, path: impl AsRef<Path>, is_dir: bool) {
+        self.on_change.iter().for_each(|on_change| on_change(Change { effect, path: path.as_ref(), is_dir }));
     }
 
     /// Notes a file or symlink that has arrived at `target`.
     fn count(&self, target: impl AsRef<Path>, has_replaced: bool, size: u64) {
-        self.report(if has_replaced { Action::Replace } else { Action::Create }, target, false);
+        self.report(if has_replaced { Effect::Replace } else { Effect::Create }, target, false);
         if let Some(totals) = self.totals {
             totals.files.update(|files| files + 1);
             totals.replaced.update(|files| files + u64::from(has_replaced));

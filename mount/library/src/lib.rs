@@ -201,7 +201,7 @@ impl Kfs {
                 tokio::select! {
                     biased;
                     () = cancelled => anyhow::bail!("the removal was cancelled"),
-                    removed = tree.remove(path, true) => Ok(removed?),
+                    removed = tree.remove(path, true) => removed,
                 }
             };
             self.connection.namespace(&tree).durably(removal).await

@@ -185,6 +185,19 @@ impl Tree {
         self.list(dir, FIRST_PAGE_ENTRIES, each).await
     }
 
+    /// [`Tree::scan`] that stops at `limit` entries.
+    pub async fn scan_up_to(&self, dir: Ino, limit: usize) -> Result<Vec<Listed>, RemoteError> {
+        let mut entries = Vec::new();
+        let add = |entry| {
+            entries.push(entry);
+            if entries.len() < limit { Ok(()) } else { Err(None) }
+        };
+        match self.list::<Option<RemoteError>>(dir, FIRST_PAGE_ENTRIES, add).await {
+            Err(Some(error)) => Err(error),
+            _ => Ok(entries),
+        }
+    }
+
     async fn list<E: From<RemoteError>>(
         &self,
         dir: Ino,

@@ -6,7 +6,7 @@ use super::attributes::remote_mode;
 use super::run::{Run, Source};
 use super::target::{Sources, is_inside};
 use super::upload::{Inherit, Overwrite, Target, Uploader};
-use super::{Action, Options, Uploaders, published};
+use super::{Effect, Options, Uploaders, published};
 use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::{
     Entry, Remote, RemoteError, Tree, Visited, means_directory, names, no_directory, path_of, pipeline, umask, walk,
@@ -60,7 +60,7 @@ impl<'a> Copier<'a> {
         for item in self.displaced.take() {
             let path = path_of(&item.target);
             if options.dry_run {
-                options.report(Action::Replace, path, item.source.entry.is_dir());
+                options.report(Effect::Replace, path, item.source.entry.is_dir());
                 continue;
             }
             let parent = self.home.open(&path_of(&item.target[..item.target.len() - 1])).await?;
@@ -150,7 +150,7 @@ impl<'a> Copier<'a> {
                 self.home.mkdir(&dir, true, 0o777 & !umask()).await?;
             }
             if inside {
-                options.report(Action::Create, to, true);
+                options.report(Effect::Create, to, true);
             }
             while options.dry_run && self.find(&dir).await?.is_none() {
                 dir = Path::new(&dir).parent().map_or("/".into(), Into::into);
@@ -315,7 +315,7 @@ impl Item {
     fn report(&self, options: Options<'_>) {
         match (self.source.entry.is_dir(), self.existing.is_some()) {
             (true, true) => {}
-            (true, false) => options.report(Action::Create, path_of(&self.target), true),
+            (true, false) => options.report(Effect::Create, path_of(&self.target), true),
             (false, exists) => options.count(path_of(&self.target), exists, self.source.entry.attr.size),
         }
     }

@@ -10,7 +10,7 @@ use super::run::{Run, Scope, Source};
 use super::stream::{Stream, followed, write_entry};
 use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
-use super::{Action, Options, ResumeKey, TargetMode, dir_of, is_large, mtime_of, with_path};
+use super::{Effect, Options, ResumeKey, TargetMode, dir_of, is_large, mtime_of, with_path};
 use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, means_directory, umask, walk};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, bail, ensure};
@@ -93,7 +93,7 @@ pub async fn get(
         if !options.dry_run {
             fs::create_dir_all(to).with_context(|| uncreatable(to))?;
         }
-        options.report(Action::Create, to, true);
+        options.report(Effect::Create, to, true);
     } else if kind == Sources::Dir && to.symlink_metadata().is_err() && !options.dry_run {
         unfinished.begin(options, reporter);
         is_new =
@@ -124,7 +124,7 @@ pub async fn get(
     run.complete(&sources[0]).await?;
     for item in get.displaced.take() {
         match options.dry_run {
-            true => options.report(Action::Replace, &item.target, item.source.entry.is_dir()),
+            true => options.report(Effect::Replace, &item.target, item.source.entry.is_dir()),
             false => get.add_tree(item).await?,
         }
     }
@@ -175,7 +175,7 @@ async fn get_into_stream(run: &Run<'_>, remote: &Tree, sources: &[OsString], to:
         }
     }
     if options.dry_run {
-        run.open(remote, sources).await?.iter().for_each(|_| options.report(Action::Replace, to, false));
+        run.open(remote, sources).await?.iter().for_each(|_| options.report(Effect::Replace, to, false));
         return run.failures.finish();
     }
     // The reader of a fifo must see its end even if a source is missing.
@@ -414,7 +414,7 @@ async fn prepare(run: &Run<'_>, item: Item, displaced: &RefCell<Vec<Item>>) -> R
         if !options.dry_run {
             create_dir(target, &source.entry.attr)?;
         }
-        options.report(Action::Create, target, true);
+        options.report(Effect::Create, target, true);
     }
     let child = |(name, source): (proto::Name, Source)| Item {
         source: Box::new(source),

@@ -4,10 +4,10 @@
 //! enters no mount or synced folder by itself. A path that the filter omits stays, and so do the directories that lead
 //! to it.
 
-use super::mass_deletion::is_mass_deletion;
 use super::own_files::STATE_DIR;
 use super::run::{Run, Scope};
-use super::{Action, dir_of, mtime_of};
+use super::{Effect, dir_of, mtime_of};
+use crate::job::mass_deletion::is_mass_deletion;
 use crate::remote::{Child, RESTORE_PREFIX, RemoteError, Tree, Visited, gather, is_moved, is_temporary};
 use anyhow::{Context, Result, ensure};
 use indicatif::ProgressBar;
@@ -173,7 +173,7 @@ impl Mirror {
                 let keep_above = |_: &_| left.borrow_mut().extend(target.ancestors().map(Path::to_owned));
                 extra.remove(target).await.inspect_err(keep_above)?;
             }
-            run.options.report(Action::Delete, target, extra.is_dir());
+            run.options.report(Effect::Delete, target, extra.is_dir());
             if let Some(totals) = run.options.totals.filter(|_| !extra.is_dir()) {
                 totals.deleted.update(|files| files + 1);
             }

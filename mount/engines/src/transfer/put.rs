@@ -14,7 +14,7 @@ use super::stream::Stream;
 use super::target::{Sources, is_inside};
 use super::unfinished::Unfinished;
 use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploaded, Uploader};
-use super::{Action, Options, ResumeKey, TargetMode, is_large, mtime_of, published, read_chunk, with_path};
+use super::{Effect, Options, ResumeKey, TargetMode, is_large, mtime_of, published, read_chunk, with_path};
 use crate::remote::{Remote, RemoteError, pipeline, umask};
 use crate::report::{Reporter, Work};
 use anyhow::{Context, Result, ensure};
@@ -185,7 +185,7 @@ impl<'a> Command<'a> {
         run.complete(source).await?;
         for entry in self.displaced.take() {
             match options.dry_run {
-                true => options.report(Action::Replace, &entry.target, entry.meta.is_dir()),
+                true => options.report(Effect::Replace, &entry.target, entry.meta.is_dir()),
                 false => _ = run.failures.check(self.upload_alone(&home.enter(&entry.target).await?, entry).await)?,
             }
         }

@@ -5,10 +5,11 @@
 use super::cluster::{Cluster, simulate};
 use super::users::User;
 use anyhow::{Result, ensure};
+use kfs_engines::job::{Change, Effect};
 use kfs_engines::remote::Remote;
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::copy::Copier;
-use kfs_engines::transfer::{self, Action, Change, Filter, Options, TargetMode, Uploaders};
+use kfs_engines::transfer::{self, Filter, Options, TargetMode, Uploaders};
 use kfs_support::random::Random;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -163,9 +164,9 @@ fn rsync(source: &Path, target: &Path, patterns: &[String]) -> Result<Changes> {
 
 async fn kfs(remote: &Remote, command: &str, source: &Path, target: &Path, pattern: &str) -> Result<Changes> {
     let changes = RefCell::new(Changes::new());
-    let note = |Change { action, path, is_dir }: Change<'_>| {
+    let note = |Change { effect, path, is_dir }: Change<'_>| {
         let below = path.strip_prefix(target).expect("a change is at the target").to_owned();
-        changes.borrow_mut().extend((!is_dir).then_some((below, action == Action::Delete)));
+        changes.borrow_mut().extend((!is_dir).then_some((below, effect == Effect::Delete)));
     };
     let filter = Filter { exclude: vec![pattern.parse()?], ..Filter::default() };
     let options = Options {

@@ -8,7 +8,7 @@ use crate::transfer::exclude::Root;
 use crate::transfer::run::{LOOP, Run, Scope};
 use crate::transfer::stream::{Stream, followed};
 use crate::transfer::unfinished::Unfinished;
-use crate::transfer::{Action, STANDARD, mtime_of, own_files};
+use crate::transfer::{Effect, STANDARD, mtime_of, own_files};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Attr, AttrChange, FileKind, Refusal};
@@ -113,7 +113,7 @@ impl Put<'_> {
 
     /// Reports a new directory. In a dry run it gets a placeholder, which is never sent: its entries are all new.
     fn created(&self, path: &OsStr, ino: Option<Ino>) -> Ino {
-        self.options.report(Action::Create, path, true);
+        self.options.report(Effect::Create, path, true);
         ino.unwrap_or_else(|| Ino(u64::MAX - self.planned_dirs.replace(self.planned_dirs.get() + 1)))
     }
 

@@ -11,7 +11,7 @@ use super::{Entry, Put};
 use crate::remote::{RemoteError, is_connection_failure};
 use crate::transfer::run::Run;
 use crate::transfer::upload::{Overwrite, Target};
-use crate::transfer::{Action, STANDARD, age_of, dir_of, with_path};
+use crate::transfer::{Effect, STANDARD, age_of, dir_of, with_path};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -108,7 +108,7 @@ pub(super) async fn preview(put: &Put<'_>, place: &(Ino, Name), file: &Entry) ->
         }
     }
     put.upload(place, file, &ProgressBar::hidden()).await?;
-    put.options.report(Action::Delete, &file.source, false);
+    put.options.report(Effect::Delete, &file.source, false);
     Ok(())
 }
 

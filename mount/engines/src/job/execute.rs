@@ -1,0 +1,389 @@
+//! Applies a plan. This is the one place that keeps these guarantees, outside sync and mounts:
+//!
+//! * A job ends only when its changes are stored.
+//! * A bad entry is named, and stops only what lies in it.
+//! * A directory has its mode before it gets entries.
+//! * A mirror's mass deletion and the loss of a later edit need consent.
+
+use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
+use super::survey::{Pair, Survey};
+use super::{Carrier, Copied, Effect, Job, Node, Place, Selection, Step, quota};
+use crate::remote::session::SessionError;
+use crate::remote::{Advised, RemoteError, Tree, VISITS_IN_FLIGHT, files_in_flight};
+use crate::report::Work;
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use futures_util::{StreamExt, stream};
+use indicatif::ProgressBar;
+use kfs_base::escape::shown;
+use kfs_client::{LossMark, Unconfirmed};
+use proto::NamespaceId;
+use proto::message::{Op, Refusal, SessionOp};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+/// The most attempts at a file that changes during its copy.
+const MAX_ATTEMPTS: u32 = 3;
+/// Files that exceed the quota together are tried again this many at a time, and then alone.
+const RETRIES_IN_FLIGHT: usize = 8;
+const MAX_NAMED_FILES: usize = 20;
+
+/// The changes of one run.
+struct Run<'a> {
+    job: &'a Job<'a>,
+    explain: &'a dyn Fn(Error) -> Error,
+    /// Each changed namespace, with a mark from before its first change. A relayed session has none.
+    changed: RefCell<BTreeMap<NamespaceId, (Tree, Option<LossMark>)>>,
+}
+
+/// The steps of a [`Run`] that have a source.
+struct Writes<'a, S, C> {
+    run: &'a Run<'a>,
+    survey: Survey<'a, S>,
+    carrier: &'a C,
+}
+
+impl Job<'_> {
+    /// Fails only after an outage, or if no file fits the quota. Bad entries go to [`Job::failures`].
+    pub async fn run(&self, steps: &[Step], selection: &impl Selection, carrier: &impl Carrier) -> Result<()> {
+        let run = Run { job: self, explain: &|error| carrier.explain(error), changed: RefCell::default() };
+        let writes = Writes { run: &run, survey: Survey::new(self, selection), carrier };
+        for step in steps {
+            match step.action {
+                Action::Refuse(obstacle) => run.check(Err(refusal(step, obstacle)))?,
+                Action::Skip | Action::Equal => self.settings.skip(),
+                _ => {}
+            }
+        }
+        let removals = plan::removals(steps);
+        let has_work = |step: &&Step| step.writes() || step.action == Action::Merge || self.adjusts(step);
+        let mut waiting = Vec::from_iter(steps.iter().filter(has_work));
+        if self.policy.extras == Extras::DeleteFirst {
+            run.remove(removals.clone()).await?;
+        }
+        waiting = Box::pin(writes.write(waiting)).await?;
+        if self.policy.extras == Extras::DeleteLast && run.may_delete(steps).await? {
+            let (in_the_way, rest): (Vec<_>, Vec<_>) = removals.into_iter().partition(|step| step.is_in_the_way);
+            run.remove(in_the_way).await?;
+            waiting = Box::pin(writes.write(waiting)).await?;
+            if !self.failures.is_serious() && waiting.is_empty() {
+                run.remove(rest).await?;
+            } else if !rest.is_empty() {
+                self.reporter.notice("the extra files stay, because a path has failed".to_owned());
+            }
+        }
+        for step in waiting.iter().filter(|step| step.action == Action::Displace && step.ends.dir.is_ready.get()) {
+            step.target.iter().try_for_each(|target| run.check(Err(refusal(step, Obstacle::of(target)))))?;
+        }
+        writes.finish_dirs(steps).await?;
+        run.confirm().await
+    }
+
+    /// [`Job::run`] for a plan without sources.
+    pub async fn remove(&self, steps: &[Step], explain: &dyn Fn(Error) -> Error) -> Result<()> {
+        let run = Run { job: self, explain, changed: RefCell::default() };
+        run.remove(plan::removals(steps)).await?;
+        run.confirm().await
+    }
+
+    pub fn attributes(&self, step: &Step) -> Attributes {
+        let attributes = |source| self.policy.attributes(step.action, source, step.replaced());
+        step.source.as_ref().map(attributes).unwrap_or_default()
+    }
+
+    /// Whether a file that has its source's content needs the carrier.
+    pub(super) fn adjusts(&self, step: &Step) -> bool {
+        step.action == Action::Equal && (step.ends.is_outdated || self.attributes(step) != Attributes::default())
+    }
+}
+
+impl Run<'_> {
+    async fn remove(&self, steps: Vec<&Step>) -> Result<()> {
+        let work = Work::Entries("removing");
+        let progress = if steps.len() > 1 { self.job.reporter.progress(work) } else { work.counter() };
+        progress.set_length(steps.len() as u64);
+        let mut kept = Kept::default();
+        for mut batch in plan::bottom_up(steps) {
+            // The failure below a kept directory has been named.
+            batch.retain(|step| !kept.contains(&step.path));
+            let remove = |step| async move { (step, self.remove_one(step).await) };
+            let mut results = stream::iter(batch).map(remove).buffered(VISITS_IN_FLIGHT);
+            while let Some((step, result)) = results.next().await {
+                progress.inc(1);
+                step.ends.is_removed.set(result.is_ok());
+                match result {
+                    Ok(true) => self.job.settings.report(Effect::Delete, &step.path, step.has_dir_target(), 0),
+                    Ok(false) => {}
+                    Err(error) => {
+                        kept.add(&step.path);
+                        self.check(Err(error))?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_one(&self, step: &Step) -> Result<bool> {
+        tokio::task::coop::consume_budget().await;
+        let node = step.ends.folder.as_ref().or(step.ends.target.as_ref());
+        let (node, dir) = node.zip(step.dir()).expect("only a listed entry is deleted");
+        if self.will_change(step) {
+            return node.remove(dir, &step.path).await;
+        }
+        if let Node::Folder(child) = node {
+            child.refuse_members().await?;
+        }
+        Ok(true)
+    }
+
+    /// Whether a mirror may delete. If not, the job has failed.
+    async fn may_delete(&self, steps: &[Step]) -> Result<bool> {
+        let Job { settings, reporter, failures, .. } = self.job;
+        if failures.is_serious() {
+            let outcome = if settings.dry_run { "extra files are not listed" } else { "nothing was deleted" };
+            reporter.notice(format!("{outcome}, because a path has failed"));
+            return Ok(false);
+        }
+        Ok(failures.check(self.confirm_loss(Loss::of(steps)).await)?.is_some())
+    }
+
+    async fn confirm_loss(&self, Loss { files, total, needs_consent }: Loss) -> Result<()> {
+        let Job { settings, reporter, .. } = self.job;
+        match settings.max_delete {
+            Some(max) if files > max => {
+                let plural = if files == 1 { "" } else { "s" };
+                let excess = format!("--delete would remove {files} file{plural}, and --max-delete allows {max}");
+                ensure!(settings.dry_run, "nothing was deleted: {excess}; --dry-run lists them");
+                reporter.notice(format!("a real run would delete nothing: {excess}"));
+                Ok(())
+            }
+            None if needs_consent && !settings.dry_run => {
+                let effect = format!("--delete removes {files} of the target's {total} files");
+                let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
+                reporter.confirm(effect, remedy).await.context("nothing was deleted")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether these files may replace their newer targets. If not, the job continues, and fails at its end.
+    async fn may_replace_newer(&self, steps: &[&Step]) -> bool {
+        let mut names = Vec::from_iter(steps.iter().take(MAX_NAMED_FILES).map(|step| shown(&step.path))).join(", ");
+        if let others @ 1.. = steps.len().saturating_sub(MAX_NAMED_FILES) {
+            names += &format!(" and {others} more");
+        }
+        let effect = format!("-u replaces files that are newer than their sources: {names}");
+        let answer = self.job.reporter.confirm(effect, "add --keep-newer to skip them, or --yes to replace them").await;
+        answer.map_err(|error| self.job.failures.add(error.context("the newer files were kept"))).is_ok()
+    }
+
+    /// Call this before each change of a step's target. False in a dry run.
+    fn will_change(&self, step: &Step) -> bool {
+        if self.job.settings.dry_run {
+            return false;
+        }
+        if !matches!(step.action, Action::Merge | Action::Equal) {
+            step.ends.dir.has_changed.set(true);
+        }
+        for place in step.dir().into_iter().chain(step.own_dir()) {
+            if let Place::Remote(tree, ino) = place {
+                let since = || (tree.clone(), tree.session.client().map(|client| client.durability().mark()));
+                self.changed.borrow_mut().entry(ino.namespace()).or_insert_with(since);
+            }
+        }
+        true
+    }
+
+    /// Waits like `fsync` for all changes.
+    async fn confirm(&self) -> Result<()> {
+        for (tree, since) in self.changed.take().into_values() {
+            let Some((client, since)) = tree.session.client().zip(since) else {
+                tree.session.request(Op::Session(SessionOp::Sync), None).await?;
+                continue;
+            };
+            match client.durability().confirm(since, &client.patience()).await {
+                Err(Unconfirmed::Call(error)) => bail!(SessionError::from(error)),
+                Err(Unconfirmed::Lost(changes)) => bail!(changes),
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs `work` for many steps at once, and continues past the bad ones.
+    async fn each<'s, F: Future<Output = Result<()>>>(
+        &self,
+        steps: impl IntoIterator<Item = &'s Step>,
+        in_flight: usize,
+        work: impl Fn(&'s Step) -> F,
+    ) -> Result<()> {
+        let mut results = stream::iter(steps).map(work).buffer_unordered(in_flight);
+        while let Some(result) = results.next().await {
+            self.check(result)?;
+            tokio::task::coop::consume_budget().await;
+        }
+        Ok(())
+    }
+
+    fn check(&self, result: Result<()>) -> Result<()> {
+        self.job.failures.check(result.map_err(self.explain)).map(drop)
+    }
+}
+
+impl<S: Selection, C: Carrier> Writes<'_, S, C> {
+    /// Returns the steps that lack their directory, or whose target is still in the way.
+    async fn write<'s>(&self, steps: Vec<&'s Step>) -> Result<Vec<&'s Step>> {
+        let (run, in_flight) = (self.run, files_in_flight());
+        let mut waiting = Vec::new();
+        let mut ready = |steps: Vec<&'s Step>| {
+            let is_free = |step: &Step| step.action != Action::Displace || step.ends.is_removed.get();
+            let (ready, rest): (Vec<_>, Vec<_>) =
+                steps.into_iter().partition(|step| step.ends.dir.is_ready.get() && is_free(step));
+            waiting.extend(rest);
+            ready
+        };
+        let (dirs, files): (Vec<_>, Vec<_>) = steps.into_iter().partition(|step| step.has_dir_source());
+        for level in plan::top_down(dirs) {
+            run.each(ready(level), in_flight, |step| self.prepare_dir(step)).await?;
+        }
+        let (equal, files): (Vec<_>, Vec<_>) = ready(files).into_iter().partition(|it| it.action == Action::Equal);
+        run.each(equal, in_flight, |step| self.adjust(step, run.job.attributes(step))).await?;
+        let asks = |step: &&Step| step.action == Action::ReplaceNewer && !run.job.settings.dry_run;
+        let (newer, files): (Vec<_>, Vec<_>) = files.into_iter().partition(asks);
+        self.copy_all(files).await?;
+        if !newer.is_empty() && run.may_replace_newer(&newer).await {
+            self.copy_all(newer).await?;
+        }
+        Ok(waiting)
+    }
+
+    async fn prepare_dir(&self, step: &Step) -> Result<()> {
+        let job = self.run.job;
+        let (own, source) = step.ends.own.as_ref().zip(step.source).expect("a directory is entered");
+        if step.action != Action::Merge {
+            if self.run.will_change(step) {
+                let created = self.carrier.create_dir(step, job.policy.new_mode(&source)).await?;
+                own.place.get_or_init(|| created);
+                own.has_changed.set(true);
+            }
+            job.settings.report(Effect::Create, &step.path, true, 0);
+        } else if let mode @ Some(_) = job.attributes(step).mode {
+            // The old mode may expose the new files.
+            self.adjust(step, Attributes { mode, mtime: None }).await?;
+        }
+        own.is_ready.set(true);
+        Ok(())
+    }
+
+    /// This comes last, because each change of an entry sets its directory's mtime.
+    async fn finish_dirs(&self, steps: &[Step]) -> Result<()> {
+        let job = self.run.job;
+        let needs_times = |step: &&Step| {
+            let Some(own) = step.ends.own.as_ref().filter(|own| own.is_ready.get()) else { return false };
+            let [new, old] = [step.source, step.target].map(|side| side.map(|facts| facts.mtime));
+            let is_outdated = step.ends.is_outdated || own.has_changed.get() || !step.ends.litter.is_empty();
+            step.has_dir_source() && (job.policy.preserves || job.policy.is_exact) && (is_outdated || new != old)
+        };
+        let finish = |step| self.adjust(step, Attributes { mode: None, ..job.attributes(step) });
+        self.run.each(steps.iter().filter(needs_times), files_in_flight(), finish).await
+    }
+
+    async fn adjust(&self, step: &Step, attributes: Attributes) -> Result<()> {
+        if self.run.will_change(step) { self.carrier.adjust(step, attributes).await } else { Ok(()) }
+    }
+
+    async fn copy_all(&self, files: Vec<&Step>) -> Result<()> {
+        let run = self.run;
+        let bytes = files.iter().filter_map(|step| step.source).fold(0, |sum, file| file.bytes.saturating_add(sum));
+        let work = Work::Transfer { files: files.len(), bytes };
+        let progress = &if files.is_empty() { work.counter() } else { run.job.reporter.progress(work) };
+        if !run.job.policy.is_exact {
+            return run.each(files, files_in_flight(), |step| self.copy(step, progress)).await;
+        }
+        // Retrying within each group keeps the order roughly intact.
+        for group in plan::thriftily(files).iter().flat_map(|files| files.chunks(VISITS_IN_FLIGHT)) {
+            let refused = self.copy_within_quota(group, VISITS_IN_FLIGHT, progress).await?;
+            for step in self.copy_within_quota(&refused, RETRIES_IN_FLIGHT, progress).await? {
+                let wait = quota::Wait::start();
+                while !self.copy_within_quota(&[step], 1, progress).await?.is_empty() {
+                    wait.until_free(step).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the files that exceed the quota.
+    async fn copy_within_quota<'s>(
+        &self,
+        files: &[&'s Step],
+        in_flight: usize,
+        progress: &ProgressBar,
+    ) -> Result<Vec<&'s Step>> {
+        let copy = |step: &&'s Step| {
+            let step = *step;
+            async move { (step, self.copy(step, progress).await) }
+        };
+        let mut results = stream::iter(files).map(copy).buffered(in_flight);
+        let mut refused = Vec::new();
+        while let Some((step, result)) = results.next().await {
+            match result {
+                Err(error) if quota::is_exceeded(&error) => refused.push(step),
+                result => self.run.check(result)?,
+            }
+        }
+        Ok(refused)
+    }
+
+    async fn copy(&self, step: &Step, progress: &ProgressBar) -> Result<()> {
+        step.input().unless_vanished(self.copy_current(step, progress).await).await
+    }
+
+    /// Plans the file again whenever one of its sides has changed.
+    async fn copy_current(&self, planned: &Step, progress: &ProgressBar) -> Result<()> {
+        let job = self.run.job;
+        let mut replanned = None;
+        for attempt in 1.. {
+            let step = replanned.as_ref().unwrap_or(planned);
+            let effect = if step.replaced().is_some() { Effect::Replace } else { Effect::Create };
+            let copied = match step.action {
+                Action::Refuse(obstacle) => return Err(refusal(step, obstacle)),
+                Action::ReplaceNewer if step.target != planned.target => {
+                    bail!("{} was edited during the command, so it stays; repeat the command", shown(&step.path))
+                }
+                _ if job.adjusts(step) => self.adjust(step, job.attributes(step)).await.map(|()| Copied::Skipped)?,
+                _ if !step.writes() => Copied::Skipped,
+                _ if self.run.will_change(step) => self.carrier.copy(step, progress).await?,
+                _ => Copied::Bytes(0),
+            };
+            match copied {
+                Copied::Bytes(bytes) => job.settings.report(effect, &step.path, false, bytes),
+                Copied::Skipped => job.settings.skip(),
+                Copied::Outdated(error) if attempt == MAX_ATTEMPTS => return Err(error),
+                Copied::Outdated(_) => {
+                    replanned = Some(Box::pin(self.replan(planned)).await?);
+                    continue;
+                }
+            }
+            break;
+        }
+        Ok(())
+    }
+
+    async fn replan(&self, step: &Step) -> Result<Step> {
+        let target = step.dir().expect("a copy has its directory").find(&step.path).await?;
+        Ok(self.survey.examine(Pair::again(step, target)).await?.0)
+    }
+}
+
+fn refusal(step: &Step, obstacle: Obstacle) -> Error {
+    let path = shown(&step.path);
+    let refusal = match obstacle {
+        Obstacle::IsSpecial => return anyhow!("{path} is not a file; refusing to overwrite it"),
+        Obstacle::Differs => return RemoteError::Refused { path, refusal: Refusal::Exists }.into(),
+        Obstacle::IsDirectory => Refusal::IsDirectory,
+        Obstacle::NotDirectory => Refusal::NotDirectory,
+    };
+    let advice = format!("move it away to copy {} there", shown(&step.input().path));
+    Advised::wrap(RemoteError::Refused { path, refusal }, advice)
+}

@@ -1,0 +1,85 @@
+//! Removes remote files and trees, as a job without sources.
+//!
+//! An entry that stays or fails keeps the directories above it, and the rest is removed. Like a mount point, a shared
+//! folder with members is emptied, but stays.
+
+use super::plan::{Extras, Policy};
+use super::{Extra, Fate, Job, Node, Place, Selection, Settings, Source, Top};
+use crate::remote::{RemoteError, Tree, names, refuse_dot};
+use crate::report::{Failures, Reporter, Silent};
+use anyhow::Result;
+use kfs_base::escape::shown;
+use std::collections::HashSet;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+#[derive(Clone, Copy, Default)]
+pub struct Removal<'a> {
+    pub recursive: bool,
+    /// Without it, everything goes.
+    pub select: Option<&'a dyn Fn(Extra<'_>) -> Fate>,
+    pub settings: Settings<'a>,
+}
+
+impl Tree {
+    /// Removes a file, or with `recursive` a tree. Fails at the end if any entry has failed.
+    pub async fn remove(&self, path: &OsStr, recursive: bool) -> Result<()> {
+        let removal = Removal { recursive, ..Removal::default() };
+        let failures = Failures::new(&Silent);
+        Box::pin(removal.run(vec![removal.find(self, path, 0).await?], &Silent, &failures)).await?;
+        failures.finish()
+    }
+}
+
+impl Removal<'_> {
+    /// Looks up one of the command's paths. `select` gets `origin` with each of its entries.
+    pub async fn find(&self, home: &Tree, path: &OsStr, origin: usize) -> Result<Top, RemoteError> {
+        refuse_dot(path)?;
+        let (node, dir) = match home.child_at(path).await {
+            Ok((child, (dir, _))) => (Node::from(child.clone()), Some(Place::Remote(child.listed.tree, dir))),
+            Err(RemoteError::OutsideShares { .. }) => (home.open(path).await?.into(), None),
+            Err(_) if self.select.is_some() && names(path)?.is_empty() => (home.open(path).await?.into(), None),
+            Err(error) => return Err(error),
+        };
+        if node.facts().is_dir() && !self.recursive {
+            return Err(RemoteError::IsDirectory { path: shown(path) });
+        }
+        Ok(Top { path: path.into(), dir, target: Some(node), sources: Vec::new(), origin })
+    }
+
+    pub async fn run(&self, mut tops: Vec<Top>, reporter: &dyn Reporter, failures: &Failures<'_>) -> Result<()> {
+        let whole = || tops.iter().filter(|_| self.select.is_none());
+        let roots = Vec::from_iter(whole().filter(|top| top.dir.is_none()).filter_map(|top| top.target.clone()));
+        // A path in another's tree would be listed and named twice.
+        let trees: HashSet<_> = whole().map(|top| top.path.clone()).collect();
+        tops.retain(|top| !top.path.ancestors().skip(1).any(|above| trees.contains(above)));
+
+        let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
+        let job = Job { policy, settings: self.settings, reporter, failures };
+        job.remove(&job.plan(tops, self).await?, &|error| error).await?;
+        for root in roots.iter().filter_map(Node::entry) {
+            let reason = "only `kfs unshare --delete` removes a share's own path";
+            let members = root.tree.refuse_members(&root.path, root.attr.ino.namespace()).await;
+            failures.check::<()>(members.and(Err(RemoteError::BadName { path: shown(&root.path), reason })))?;
+        }
+        Ok(())
+    }
+}
+
+impl Selection for Removal<'_> {
+    async fn sources(&self, _: &Source, _: &Path) -> Result<Vec<(OsString, Option<Source>)>> {
+        Ok(Vec::new())
+    }
+
+    fn fate(&self, extra: Extra<'_>) -> Fate {
+        self.select.map_or(Fate::Delete, |select| select(extra))
+    }
+
+    async fn is_equal(&self, _: &Source, _: &Path, _: &Node) -> Result<bool> {
+        Ok(false)
+    }
+
+    fn is_outdated(&self, _: &Node, _: &Node) -> bool {
+        false
+    }
+}
