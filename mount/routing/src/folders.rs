@@ -202,6 +202,8 @@ impl Folders {
         if !is_link_target(target) {
             return Ok(None);
         }
+        // After a transfer, the old list would show the new owner's files as this user's folder.
+        timeout.clone().without_timeout().wait(Box::pin(self.volumes.follow_announcement())).await?;
         if !self.volumes.shares().iter().any(matches) {
             Box::pin(self.catch_up(link.ino, target, timeout)).await?;
         }

@@ -50,6 +50,10 @@ pub struct Volumes {
     shares: Mutex<Arc<[ShareInfo]>>,
     /// Orders the updates of `shares`.
     refreshing: tokio::sync::Mutex<()>,
+    /// Fires once the server announces a change that `shares` lacks.
+    announcements: Mutex<Option<watch::Receiver<()>>>,
+    /// Makes the many links of a listing wait for one refresh.
+    following: tokio::sync::Mutex<()>,
     is_outdated: AtomicBool,
     refreshed: Notify,
     /// Locked while folders are being registered.
@@ -104,6 +108,8 @@ impl Volumes {
             at: OnceLock::new(),
             shares: Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
+            announcements: Mutex::default(),
+            following: tokio::sync::Mutex::default(),
             is_outdated: AtomicBool::new(true),
             refreshed: Notify::new(),
             next_registration: Arc::new(Instant::now().into()),
@@ -122,7 +128,11 @@ impl Volumes {
         tokio::spawn(async move {
             loop {
                 tokio::select! {
-                    Ok(()) = changes.changed() => kept.refresh().await,
+                    Ok(()) = changes.changed() => {
+                        // The new list comes too late for an `rm -r` that directly follows a transfer.
+                        kept.expire_folders(kept.shares().iter().filter(|share| is_own(share)));
+                        kept.refresh().await;
+                    }
                     () = kept.refreshed.notified() => {}
                     () = sleep(UPKEEP_INTERVAL) => if kept.needs_refresh() { kept.refresh().await },
                 }
@@ -192,17 +202,27 @@ impl Volumes {
     pub async fn refresh(&self) {
         let load = async {
             let _ordered = self.refreshing.lock().await;
+            let announcements = self.home().account().share_changes();
             let shares = self
                 .home()
                 .account()
                 .shares()
                 .await
                 .inspect_err(|error| tracing::debug!("cannot list shares: {error}"));
-            shares.map(|shares| self.set_shares(shares)).is_ok()
+            shares.map(|shares| self.set_shares(shares, announcements)).is_ok()
         };
         let is_loaded = !self.home().health().is_offline() && timeout(REFRESH_TIMEOUT, load).await == Ok(true);
         self.is_outdated.store(!is_loaded, Ordering::Relaxed);
         self.refreshed.notify_one();
+    }
+
+    /// Reloads the list of shares if the server has announced a change, unless the last attempt has failed.
+    pub async fn follow_announcement(&self) {
+        let _turn = self.following.lock().await;
+        let is_announced = lock(&self.announcements).as_ref().is_some_and(|it| it.has_changed().unwrap_or(false));
+        if is_announced && !self.is_outdated.load(Ordering::Relaxed) {
+            self.refresh().await;
+        }
     }
 
     /// Whether the server has yet to learn where the user's folder for this share is.
@@ -389,12 +409,17 @@ impl Volumes {
         opened
     }
 
-    /// Also expires the kernel's entry for a link that a transfer has turned from a folder into a symlink, or back.
-    fn set_shares(&self, shares: Vec<ShareInfo>) {
+    fn set_shares(&self, shares: Vec<ShareInfo>, announcements: watch::Receiver<()>) {
         let earlier = std::mem::replace(&mut *lock(&self.shares), shares.into());
+        *lock(&self.announcements) = Some(announcements);
         let has_new_role = |old: &&ShareInfo| self.share(old.namespace).is_some_and(|new| new.role != old.role);
+        self.expire_folders(earlier.iter().filter(has_new_role));
+    }
+
+    /// Expires the kernel's entries for these shares' links, which a transfer turns from folders into symlinks, or back.
+    fn expire_folders<'a>(&self, shares: impl Iterator<Item = &'a ShareInfo>) {
         let place = |link| Some((self.root.cached().last_parent(link)?, self.root.client().names().get(link)?.1));
-        let names = Vec::from_iter(earlier.iter().filter(has_new_role).filter_map(|old| place(old.folder.link()?)));
+        let names = Vec::from_iter(shares.filter_map(|share| place(share.folder.link()?)));
         if let Some(kernel) = self.kernel.get().filter(|_| !names.is_empty()) {
             kernel.forget(KernelInvalidation { inodes: Vec::new(), names }, Box::new(|| ()));
         }

@@ -169,7 +169,7 @@ impl Executor<'_> {
             return self.disk.remove(path, old);
         }
         let (dir, name) = self.place(path)?;
-        if self.items[path].is_share() {
+        if self.items[path].is_share() && !self.items[path].is_foreign_share {
             // Like `rmdir`, this must not hide files that a member has just added.
             self.remote.of(old.ino()).client.requests().catch_up(View::Getattr { ino: old.ino() }).await?;
             ensure!(self.remote.of(old.ino()).tree.entries(old.ino()).await?.is_empty(), Busy::Changed);

@@ -78,7 +78,10 @@ pub fn plan(items: &Items) -> Plan {
         .collect();
     let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
     let (mut blocked, mut differences, mut kept) = (BTreeSet::new(), Vec::new(), Vec::new());
-    for (path, item) in items.iter().rev() {
+    let unlinked = items.iter().filter(|(path, item)| item.is_unlinked() && !path.is_within_any(&deferred));
+    let unlinked = BTreeSet::from_iter(unlinked.map(|(path, _)| path.clone()));
+    let is_behind_link = |path: &RelPath| path.is_within_any(&unlinked) && !unlinked.contains(path);
+    for (path, item) in items.iter().rev().filter(|(path, _)| !is_behind_link(path)) {
         let below = fates.remove(path).unwrap_or_default();
         let is_deferred = path.is_within_any(&deferred) && !rename_parents.contains(path);
         let (two_way, fate) = match decide(item, below) {

@@ -69,6 +69,7 @@ pub enum Entrance {
         root: Box<Attr>,
         /// Changes before now have produced no events for this path.
         is_new: bool,
+        is_own: bool,
     },
     /// The link is not the share's folder.
     Symlink,
@@ -191,7 +192,8 @@ impl Namespaces {
             self.shares.insert(id, namespace);
             self.has_new_entrance |= self.entrances.insert(id, path.clone()).as_ref() != Some(path);
         }
-        Ok(Entrance::Open { root: Box::new(self.shares[&id].stat(path, Ino::root(id)).await?), is_new })
+        let root = Box::new(self.shares[&id].stat(path, Ino::root(id)).await?);
+        Ok(Entrance::Open { root, is_new, is_own: is_own(&share) })
     }
 
     /// Whether the share has members now, so that its directory has to stay.

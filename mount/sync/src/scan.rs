@@ -284,7 +284,8 @@ impl Scanner<'_> {
         let has_local_dir = entry.item.before(Side::Local).or(entry.item.now.local).is_some_and(|node| node.is_dir());
         match namespaces.enter(path, &link, &target, has_local_dir).await? {
             Entrance::Symlink => return Ok(()),
-            Entrance::Open { root, is_new } => {
+            Entrance::Open { root, is_new, is_own } => {
+                entry.item.is_foreign_share = !is_own;
                 entry.item.share_link = entry.item.now.remote.map(Box::new);
                 entry.is_read_only = namespaces.of(root.ino).is_read_only;
                 entry.set_remote(&root);

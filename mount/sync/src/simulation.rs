@@ -9,6 +9,7 @@ mod deltas;
 mod device;
 mod files;
 mod generator;
+mod given;
 mod habits;
 mod identity;
 mod inotify;

@@ -62,6 +62,13 @@ fn the_givers_folder_holds_a_deletion_and_a_new_one_gets_a_symlink() {
     new.output("share /Shared/sync-giver/team --transfer sync-giver");
     old.sync(&["a", "b"]);
     assert_eq!(old.sh("test ! -L b/top/team; cat {a,b}/top/team/plan"), "kept\nkept\n");
+
+    old.output("share /s/top/team --transfer sync-taker");
+    old.sh("rm -r a/top");
+    old.output("sync a --once --allow-deletes");
+    old.sync(&["b"]);
+    assert_eq!(old.output("ls /s") + &old.sh("ls b"), "mine\nmine\n");
+    assert_eq!(new.output("get /Shared/sync-giver/team/plan -"), "kept\n");
 }
 
 #[test]

@@ -133,6 +133,8 @@ pub struct Item {
     pub reverts: bool,
     /// The remote symlink, if the remote node is the root of the share that it leads to.
     pub share_link: Option<Box<Node>>,
+    /// Another user owns that share.
+    pub is_foreign_share: bool,
     pub pause: Option<Pause>,
     /// kfs's own files belong below this path, so a local rename would uncover or replace them.
     pub holds_own_files: bool,
@@ -319,6 +321,11 @@ impl Item {
 
     pub fn is_share(&self) -> bool {
         self.share_link.is_some()
+    }
+
+    /// Whether the local directory of another user's share is gone. That removes only the link, not the share's files.
+    pub fn is_unlinked(&self) -> bool {
+        self.is_foreign_share && self.frozen != Some(Side::Remote) && self.now.local.is_none_or(|node| !node.is_dir())
     }
 
     /// Whether it is a directory on just one of two sides.

@@ -23,6 +23,11 @@ const REMEDIES: &[(&str, Remedy)] =
     &[("delete the files", Remedy::Answer(Decision::Allow)), ("get them back", Remedy::Answer(Decision::Undo))];
 const MASS: Reason =
     Reason { kind: "mass_deletion", why: "many files, or a share's files, were deleted", remedies: REMEDIES };
+const LINK: Reason = Reason {
+    why: "it is another user's shared folder, so deleting it removes only your link to the files",
+    remedies: &[("remove the link", Remedy::Answer(Decision::Allow)), ("get it back", Remedy::Answer(Decision::Undo))],
+    ..MASS
+};
 const NAMESAKE: Reason = Reason {
     kind: "may_have_moved",
     why: "it is missing, and a new file of its name is in an ignored or unselected directory",
@@ -149,7 +154,8 @@ impl Deletions {
         let confirmed = Vec::from_iter(found.keys().filter(is_confirmed).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
         for (path, _) in found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some()) {
-            let reason = items[path].has_unsynced_namesake.then_some(NAMESAKE);
+            let reason = items[path].is_unlinked().then_some(LINK);
+            let reason = reason.or(items[path].has_unsynced_namesake.then_some(NAMESAKE));
             if let Some(reason) = reason.or(self.checkouts.has_taken_from_share(path).then_some(CHECKOUT)) {
                 self.guard.hold_file(path.clone());
                 self.reasons.insert(path.clone(), reason);
@@ -214,7 +220,9 @@ impl Deletions {
             let item = &items[path];
             // A revert also deletes remote files that this folder has never had.
             let is_remote_file = item.now.local.is_none() && item.now.remote.is_some_and(|node| !node.is_dir());
-            if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
+            if item.is_unlinked() {
+                Deletion::File
+            } else if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
                 Deletion::Uncounted
             } else if self.checkouts.has_removed(path)
                 && !path.is_within_any(&shares)

@@ -255,6 +255,7 @@ fn a_private_directory_does_not_join_a_new_share_of_its_name() {
 #[test]
 fn a_folder_with_members_is_emptied_and_then_filled_again() {
     Laptop::test(async |laptop| {
+        laptop.remote.return_team().await.unwrap();
         laptop.sh("git init -q --template=; git add a team; git commit -qm one");
         laptop.sync().await;
         laptop.sh("git rm -qr team");
@@ -272,6 +273,7 @@ fn a_folder_with_members_is_emptied_and_then_filled_again() {
 #[test]
 fn the_parent_of_a_folder_with_members_returns_and_is_guarded_again() {
     Laptop::test(async |laptop| {
+        laptop.remote.return_team().await.unwrap();
         laptop.sh("mv team work/old/");
         laptop.sync().await;
         laptop.sh("rm -r work");
@@ -290,6 +292,7 @@ fn the_parent_of_a_folder_with_members_returns_and_is_guarded_again() {
 #[test]
 fn a_file_does_not_replace_a_folder_with_members() {
     Laptop::test(async |laptop| {
+        laptop.remote.return_team().await.unwrap();
         laptop.sh("rm -r team; echo secret >team");
         assert!(laptop.sync().await.has_hold());
         assert_eq!(laptop.answer(Answer::AllowDeletes).await.named(), []);
@@ -397,6 +400,7 @@ fn copies_of_a_private_file_wait_for_their_own_answers() {
 #[test]
 fn the_commands_of_a_question_answer_no_other() {
     Laptop::test(async |laptop| {
+        laptop.remote.return_team().await.unwrap();
         laptop.sh("touch {1..11}.key; echo secret >work/my.key; echo '*.key' >work/.kfsignore");
         laptop.sync().await;
         laptop.sh("rm .kfsignore");

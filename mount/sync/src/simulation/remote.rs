@@ -144,6 +144,11 @@ impl RemoteUsers {
         Ok(())
     }
 
+    /// Makes Alice the owner again, so that her link is the share's folder.
+    pub async fn return_team(&self) -> Result<()> {
+        Ok(self.bob.client.account().transfer_share(self.team, &self.alice.client.account().own_key()).await?)
+    }
+
     /// The tree that has the path's last name, and the path in it.
     async fn enter(&self, path: &RelPath, files: &Files) -> Result<(Tree, OsString)> {
         let share = |dir: RelPath| Some((Ino(files.get(&dir)?.ino).namespace(), dir)).filter(|(id, _)| id.is_share());
