@@ -5,6 +5,7 @@ use super::share::limit_note;
 use super::terminal::Terminal;
 use crate::location::Location;
 use anyhow::{Result, ensure};
+use futures_util::{StreamExt, stream};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use kfs_base::{errln, outln};
@@ -17,6 +18,7 @@ use kfs_engines::report::{Failures, Reporter, Work};
 use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, Role, ShareInfo, View};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
+use std::pin::pin;
 
 #[derive(clap::Args)]
 pub(super) struct DuArgs {
@@ -65,13 +67,13 @@ pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs) -> Result
     let terminal = Terminal::default();
     let failures = Failures::new(&terminal);
     let progress = terminal.progress(Work::Entries("listing"));
-    progress.set_length(paths.len() as u64);
-    let print = |top: &OsStr, measured| match failures.check(measured)? {
-        Some(sums) => progress.suspend(|| print_usage(top, sums, has_path_key, args)),
-        None => Ok(()),
-    };
-    Usage::of_each(tree, paths, args.max_depth.unwrap_or(0), &progress, print).await?;
-    drop(progress);
+    let mut results =
+        pin!(Usage::of_each(tree, paths, args.max_depth.unwrap_or(0), &progress).zip(stream::iter(paths)));
+    while let Some((measured, top)) = results.next().await {
+        if let Some(sums) = failures.check(measured)? {
+            progress.suspend(|| print_usage(top, sums, has_path_key, args))?;
+        }
+    }
     failures.finish()
 }
 

@@ -1,10 +1,9 @@
 //! Runs a job for each of a command's arguments, so that many paths cost about as much as one.
 //!
 //! Jobs end as if they had run one by one, provided that each touches only the paths that it declares. Paths are
-//! compared by their spelling, without a request. So two different symlinks to one share count as separate trees.
+//! compared by their spelling, without a request. So a shared folder and its path below `/Shared` count as separate trees.
 
 use crate::remote::VISITS_IN_FLIGHT;
-use crate::remote::place::{ALIAS, SHARED};
 use futures_util::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -57,21 +56,11 @@ struct Claims {
     last: BTreeMap<Key, Ended>,
     /// The size at which ended jobs are next removed from `last`.
     prune_at: usize,
-    /// The [`entrance_of`] the last path.
-    entrance: Option<Key>,
 }
 
 impl Claims {
     /// Records a job, and returns those that it must wait for.
-    fn take(&mut self, mut keys: Vec<Key>, job: &Ended) -> Vec<Ended> {
-        // Any path in the home may be or hold a share's folder, so a change of entrance waits for all jobs.
-        let mut is_mixed = false;
-        for entrance in keys.iter().map(|key| entrance_of(key)) {
-            is_mixed |= self.entrance.replace(entrance.to_vec()).is_some_and(|last| last != entrance);
-        }
-        if is_mixed {
-            keys = vec![Key::new()];
-        }
+    fn take(&mut self, keys: Vec<Key>, job: &Ended) -> Vec<Ended> {
         let mut earlier = Vec::new();
         for key in &keys {
             let ends = (1..key.len()).filter(|end| key[end - 1] == b'/');
@@ -93,19 +82,6 @@ impl Claims {
 fn key_of(path: &OsStr) -> Key {
     let names = path.as_bytes().split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
     names.flat_map(|name| name.iter().chain(b"/")).copied().collect()
-}
-
-/// The start of a path that leads to the directory of all shares. It is empty for a path in the home.
-fn entrance_of(key: &[u8]) -> &[u8] {
-    let mut end = 0;
-    for name in key.split(|byte| *byte == b'/') {
-        let is_entrance = name == ALIAS.as_bytes() || end == 0 && name == SHARED.as_bytes();
-        end += name.len() + 1;
-        if is_entrance {
-            return &key[..end];
-        }
-    }
-    &[]
 }
 
 #[cfg(test)]
@@ -130,13 +106,6 @@ mod tests {
         assert_eq!(starts(&["a", "ab", "a.b", "b/a", ""]).await, [0, 0, 0, 0, 0]);
         assert_eq!(starts(&["a", "/a/b", "a/c", "./a//b/", "a", "d"]).await, [0, 1, 1, 2, 3, 0]);
         assert_eq!(starts(&["a a/b", "c", "c d", "d/e", "/", "", "f"]).await, [0, 0, 1, 2, 3, 0, 4]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_share_may_be_any_path_of_the_home() {
-        assert_eq!(starts(&["/Shared/al/x/1", "Shared/al/x/2", "x/1", "x/2", "x/3"]).await, [0, 0, 1, 2, 2]);
-        assert_eq!(starts(&["a/.kfs-shared/al/x", "b/.kfs-shared/al/x", "c/Shared", "c/d"]).await, [0, 1, 2, 3]);
-        assert_eq!(starts(&["a Shared/al/x/a", "b Shared/al/x/b"]).await, [0, 1]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Moves many entries at once, like `mv`: by a rename, or by a copy across a share's boundary.
 
 use crate::arguments::in_order;
-use crate::history::restore::{Leftovers, Target, move_across};
+use crate::history::restore::{Leftovers, Target, is_unfinished_move, move_across};
 use crate::remote::{RemoteError, Tree, child, names, no_directory};
 use crate::report::Reporter;
 use anyhow::{Result, ensure};
@@ -23,8 +23,19 @@ const SMALL_FILE_BYTES: u64 = 1 << 20;
 pub type Pair = (OsString, OsString);
 
 /// Gives each source its new path: in `to` if that is a directory, and else `to` itself.
+///
+/// The directory that an interrupted move of the source has made does not count, so that a second run finishes it.
 pub async fn pairs(home: &Tree, sources: &[OsString], to: &OsStr) -> Result<Vec<Pair>, RemoteError> {
-    let is_into = home.kind_at(to).await? == Some(FileKind::Dir);
+    let is_repeated = async {
+        let [from] = sources else { return Ok(false) };
+        match home.plan_move(from, to).await {
+            Ok(planned) => is_unfinished_move(&planned).await,
+            Err(error @ RemoteError::Failed { .. }) => Err(error),
+            Err(_) => Ok(false),
+        }
+    };
+    let (kind, is_repeated) = tokio::try_join!(home.kind_at(to), Box::pin(is_repeated))?;
+    let is_into = kind == Some(FileKind::Dir) && !is_repeated;
     if !is_into && sources.len() > 1 {
         return Err(no_directory(to));
     }

@@ -29,7 +29,7 @@ pub use path::{
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub(crate) use remove::refuse_dot;
-pub(crate) use tree::{ExtentPage, Fetch, disarmed};
+pub(crate) use tree::{ExtentPage, Fetch, MOVE_XATTR_PREFIX, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::{Breakdown, Usage};
 pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};

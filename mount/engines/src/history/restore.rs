@@ -14,7 +14,7 @@ mod prune;
 mod schedule;
 mod top;
 
-pub use crossing::move_across;
+pub use crossing::{is_unfinished_move, move_across};
 pub(super) use entry::Entry;
 pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};

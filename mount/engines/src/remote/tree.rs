@@ -6,7 +6,7 @@ mod folders;
 mod refusals;
 mod shares;
 
-pub(crate) use content::disarmed;
+pub(crate) use content::{MOVE_XATTR_PREFIX, disarmed};
 pub(crate) use descent::{Descent, Fetch};
 
 use crate::remote::session::{Session, SessionError};

@@ -2,6 +2,7 @@
 
 use super::place::may_link_to_share;
 use super::{Child, Entry, RemoteError, Tree, Visited, walk};
+use futures_util::{Stream, StreamExt, stream};
 use indicatif::ProgressBar;
 use proto::Ino;
 use proto::message::{Attr, FileKind, Listed};
@@ -9,6 +10,9 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+
+/// Each walk has its own visits in flight.
+const WALKS_IN_FLIGHT: usize = 32;
 
 #[derive(Default)]
 pub struct Usage {
@@ -28,104 +32,58 @@ impl Usage {
         Ok(Usage::by_directory(&top, 0, progress).await?.1)
     }
 
-    /// Measures `top`, and each directory up to `max_depth` levels below it.
-    pub async fn by_directory(top: &Entry, max_depth: usize, progress: &ProgressBar) -> Result<Breakdown, RemoteError> {
-        let mut sums = Breakdown::default();
-        let visit = |(entry, path)| Usage::visit(entry, path, max_depth);
-        let add = |part| {
-            Usage::add_part(&mut sums, part);
-            Ok(())
-        };
-        walk(vec![(top.clone().into(), PathBuf::new())], progress, visit, add).await?;
-        Ok(sums)
-    }
-
-    /// [`Usage::by_directory`] for many paths in one walk. Passes each path's result to `each`, in order.
-    pub async fn of_each<E>(
+    /// Yields [`Usage::by_directory`] of each path, in order.
+    pub fn of_each(
         tree: &Tree,
         paths: &[OsString],
         max_depth: usize,
         progress: &ProgressBar,
-        mut each: impl FnMut(&OsStr, Result<Breakdown, RemoteError>) -> Result<(), E>,
-    ) -> Result<(), E> {
-        // A node without an entry is the path itself.
-        let visit = |(index, node): (usize, Option<Box<(Child, PathBuf)>>)| async move {
-            let visited = async {
-                let (entry, path) = match node {
-                    Some(node) => *node,
-                    None => (tree.open(&paths[index]).await?.into(), PathBuf::new()),
-                };
-                Usage::visit(entry, path, max_depth).await
-            };
-            Ok(match visited.await {
-                Ok(Visited { output, children }) => Visited {
-                    output: output.map(|part| (index, Ok(part))),
-                    children: children.into_iter().map(|node| (index, Some(Box::new(node)))).collect(),
-                },
-                Err(error) => Visited::leaf(Some((index, Err(error)))),
-            })
+    ) -> impl Stream<Item = Result<Breakdown, RemoteError>> {
+        let measure = move |index: usize| async move {
+            Usage::by_directory(&tree.open(&paths[index]).await?, max_depth, progress).await
         };
-        let mut current = 0;
-        // `None` once the current path has failed.
-        let mut sums = Some(Breakdown::default());
-        let add = |(index, part): (usize, Result<(PathBuf, Usage), RemoteError>)| {
-            if index != current {
-                sums.replace(Breakdown::default()).map_or(Ok(()), |sums| each(&paths[current], Ok(sums)))?;
-                current = index;
+        stream::iter(0..paths.len()).map(measure).buffered(WALKS_IN_FLIGHT)
+    }
+
+    /// Measures `top`, and each directory up to `max_depth` levels below it.
+    pub async fn by_directory(top: &Entry, max_depth: usize, progress: &ProgressBar) -> Result<Breakdown, RemoteError> {
+        let (mut subdirs, mut total) = (BTreeMap::<PathBuf, Usage>::new(), Usage::default());
+        if !top.is_dir() {
+            total.count(&top.attr);
+            return Ok((subdirs, total));
+        }
+        // A path is cut off at `max_depth`.
+        let visit = |(dir, path): (Child, PathBuf)| async move {
+            let dir = dir.open().await?;
+            let (mut usage, mut others, mut children) =
+                (Usage { directories: 1, ..Usage::default() }, Vec::new(), Vec::new());
+            let count = |entry: Listed| match entry.attr.kind == FileKind::Dir || may_link_to_share(&entry.attr) {
+                true => others.push(entry),
+                false => usage.count(&entry.attr),
+            };
+            match dir.tree.scan(dir.attr.ino, count).await {
+                // It may have been removed since it was listed.
+                Ok(()) | Err(RemoteError::NotFound { .. }) => {}
+                Err(error) => return Err(error),
             }
-            match (part, &mut sums) {
-                (Ok(part), Some(sums)) => Usage::add_part(sums, part),
-                (Err(error), Some(_)) => {
-                    sums = None;
-                    each(&paths[index], Err(error))?;
+            for (name, child) in dir.tree.classify(&dir.path, others).await? {
+                let below = path.iter().chain([OsStr::from_bytes(name.as_bytes())]).take(max_depth);
+                match child.is_dir() {
+                    true => children.push((child, PathBuf::from_iter(below))),
+                    false => usage.count(&child.listed.attr),
                 }
-                (_, None) => {}
             }
+            Ok(Visited { output: Some((path, usage)), children })
+        };
+        let add = |(path, usage): (PathBuf, Usage)| {
+            for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
+                subdirs.entry(dir.to_owned()).or_default().add(&usage);
+            }
+            total.add(&usage);
             Ok(())
         };
-        walk((0..paths.len()).map(|index| (index, None)).collect(), progress, visit, add).await?;
-        paths.last().zip(sums).map_or(Ok(()), |(path, sums)| each(path, Ok(sums)))
-    }
-
-    /// Counts an entry without its subdirectories. `path` is relative, and cut off at `max_depth`.
-    async fn visit(
-        entry: Child,
-        path: PathBuf,
-        max_depth: usize,
-    ) -> Result<Visited<(Child, PathBuf), (PathBuf, Usage)>, RemoteError> {
-        let mut usage = Usage::default();
-        if !entry.is_dir() {
-            usage.count(&entry.listed.attr);
-            return Ok(Visited::leaf(Some((path, usage))));
-        }
-        let dir = entry.open().await?;
-        usage.directories = 1;
-        let mut others = Vec::new();
-        let count = |entry: Listed| match entry.attr.kind == FileKind::Dir || may_link_to_share(&entry.attr) {
-            true => others.push(entry),
-            false => usage.count(&entry.attr),
-        };
-        match dir.tree.scan(dir.attr.ino, count).await {
-            // It may have been removed since it was listed.
-            Ok(()) | Err(RemoteError::NotFound { .. }) => {}
-            Err(error) => return Err(error),
-        }
-        let mut children = Vec::new();
-        for (name, child) in dir.tree.classify(&dir.path, others).await? {
-            let below = path.iter().chain([OsStr::from_bytes(name.as_bytes())]).take(max_depth);
-            match child.is_dir() {
-                true => children.push((child, PathBuf::from_iter(below))),
-                false => usage.count(&child.listed.attr),
-            }
-        }
-        Ok(Visited { output: Some((path, usage)), children })
-    }
-
-    fn add_part((subdirs, total): &mut Breakdown, (path, usage): (PathBuf, Usage)) {
-        for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
-            subdirs.entry(dir.to_owned()).or_default().add(&usage);
-        }
-        total.add(&usage);
+        walk(vec![(top.clone().into(), PathBuf::new())], progress, visit, add).await?;
+        Ok((subdirs, total))
     }
 
     pub fn files(&self) -> u64 {

@@ -13,6 +13,8 @@ use std::ffi::OsStr;
 use std::ops::Range;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+/// Starts the name of the extended attribute of a directory that is moving to another namespace. No copy gets it.
+pub(crate) const MOVE_XATTR_PREFIX: &str = "user.kfs.moving-to.";
 const DOWNLOADS_IN_FLIGHT: usize = 16;
 /// The most extents that a copy to another namespace downloads and uploads at once, unless it has a budget.
 const COPIES_PER_FILE: usize = 6;
@@ -102,6 +104,7 @@ impl Tree {
     ) -> Result<Vec<Upload>, RemoteError> {
         let ino = copy.ino;
         let mut wanted = self.xattrs(path, source).await?;
+        wanted.retain(|name, _| !name.starts_with(MOVE_XATTR_PREFIX.as_bytes()));
         let source = &disarmed(source, ino);
         wanted.retain(|name, _| !leaves_share(source, ino) || name.starts_with(b"user."));
         let present = to.xattrs(path, copy).await?;
