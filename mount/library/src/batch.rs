@@ -3,14 +3,14 @@
 //! Only the plain cases are handled here. Python copies each remaining pair itself, and so reports its error or progress.
 
 use super::connection::Namespace;
-use super::view::{parents_of, split};
+use super::view::{parents_of, split, unless_outage};
 use super::writer::{self, Intent, target_at};
 use super::{Kfs, Result, View, new_path};
 use anyhow::{Context, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_client::LossMark;
 use kfs_engines::remote::place::{ALIAS, SHARED, lookup};
-use kfs_engines::remote::{Destination, Entry, RemoteError, Tree, files_in_flight, is_connection_failure, umask};
+use kfs_engines::remote::{Destination, Entry, RemoteError, Tree, files_in_flight, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::{Block, Overwrite};
@@ -164,11 +164,4 @@ async fn copy_each(
             .copied(&results.into_iter().filter_map(anyhow::Result::transpose).collect::<anyhow::Result<Vec<_>>>()?);
     }
     Ok(())
-}
-
-pub(super) fn unless_outage<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
-    match result {
-        Err(error) if is_connection_failure(&error) => Err(error),
-        result => Ok(result.ok()),
-    }
 }

@@ -1,6 +1,7 @@
 //! The handle's error type, and the kind of each error of the engines.
 
 use kfs_base::escape::shown;
+use kfs_client::LostChanges;
 use kfs_engines::remote::session::{Cause, SessionError};
 use kfs_engines::remote::{Advised, RemoteError};
 use kfs_engines::transfer::download::Overwritten;
@@ -142,6 +143,7 @@ pub fn engine_kind(error: &anyhow::Error) -> ErrorKind {
         .or_else(|| error.downcast_ref().map(Cause::of_account).map(cause_kind))
         .or_else(|| error.downcast_ref().map(|advised: &Advised| engine_kind(&advised.error)))
         .or_else(|| error.is::<Overwritten>().then_some(ErrorKind::Changed))
+        .or_else(|| error.is::<LostChanges>().then_some(ErrorKind::Lost))
         .unwrap_or(ErrorKind::Other)
 }
 

@@ -13,7 +13,7 @@ mod view;
 mod watcher;
 mod writer;
 
-pub(crate) use batch::{Observer, Pair};
+pub(crate) use batch::Observer;
 pub use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
 pub use file::File;
@@ -32,7 +32,7 @@ use kfs_base::escape::shown;
 use kfs_engines::history::when::Moment;
 use kfs_engines::history::{is_internal, original};
 use kfs_engines::remote::session::SessionError;
-use kfs_engines::remote::{Entry, Move, RemoteError, is_temporary, means_directory, names, umask};
+use kfs_engines::remote::{Entry, Move, RemoteError, Tree, is_temporary, means_directory, names, umask};
 use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::upload::Overwrite;
 use kfs_engines::watch::Select;
@@ -165,47 +165,20 @@ impl Kfs {
     pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
         let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
         let both = format!("cannot rename {} to {}", shown(from), shown(to));
-        self.connection.run(both.as_ref(), async |home| {
-            let Move { source, from: old, to: new } = Box::pin(home.plan_move(from, to)).await?;
-            anyhow::ensure!(old.0.namespace() == new.dir.namespace(), RemoteError::CrossShare { path: shown(from) });
-            anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
-            let namespace = self.connection.namespace(&new.tree);
-            namespace.durably(namespace.uploader.rename(old, (new.dir, new.name), Overwrite::Always)).await
-        })
+        self.connection.run(both.as_ref(), async |home| self.rename_in(home, from, to).await)
     }
 
     /// Removes a file, a symlink or an empty directory.
     pub fn remove(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref().as_os_str();
-        self.connection.run(path, async |home| {
-            let tree = home.enter_parent(path).await?;
-            self.connection.namespace(&tree).durably(Box::pin(tree.remove_entry(path))).await
-        })
+        self.connection.run(path, async |home| self.remove_in(home, path).await)
     }
 
     /// Removes a file, or a directory with its contents. A shared folder with members is emptied and stays, with the
     /// directories above it; the call then fails with [`ErrorKind::HasMembers`].
     pub fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
-        self.remove_all_until(path.as_ref(), std::future::pending())
-    }
-
-    /// Leaves the remaining files once `cancelled` completes.
-    pub(crate) fn remove_all_until(&self, path: &Path, cancelled: impl Future<Output = ()>) -> Result<()> {
-        let path = path.as_os_str();
-        self.connection.run(path, async |home| {
-            let tree = match home.enter_parent(path).await {
-                Err(RemoteError::OutsideShares { .. }) => home.clone(),
-                tree => tree?,
-            };
-            let removal = async {
-                tokio::select! {
-                    biased;
-                    () = cancelled => anyhow::bail!("the removal was cancelled"),
-                    removed = tree.remove(path, true) => removed,
-                }
-            };
-            self.connection.namespace(&tree).durably(removal).await
-        })
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| home.remove(path, true).await)
     }
 
     /// Lists the versions of a path, oldest first, like `kfs versions`. The file may have been deleted.
@@ -254,6 +227,19 @@ impl Kfs {
 
     pub(crate) fn log_out(&self) -> Result<()> {
         self.connection.close()
+    }
+
+    async fn rename_in(&self, home: &Tree, from: &OsStr, to: &OsStr) -> anyhow::Result<()> {
+        let Move { source, from: old, to: new } = Box::pin(home.plan_move(from, to)).await?;
+        anyhow::ensure!(old.0.namespace() == new.dir.namespace(), RemoteError::CrossShare { path: shown(from) });
+        anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
+        let namespace = self.connection.namespace(&new.tree);
+        namespace.durably(namespace.uploader.rename(old, (new.dir, new.name), Overwrite::Always)).await
+    }
+
+    async fn remove_in(&self, home: &Tree, path: &OsStr) -> anyhow::Result<()> {
+        let tree = home.enter_parent(path).await?;
+        self.connection.namespace(&tree).durably(Box::pin(tree.remove_entry(path))).await
     }
 }
 

@@ -4,6 +4,7 @@
 //! one login. Closing such a socket cancels its work and discards its upload. The process ends with stdin or its parent.
 
 mod channel;
+mod lists;
 mod requests;
 
 use crate::{Kfs, Result};
@@ -20,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
-const PROTOCOL: u32 = 3;
+const PROTOCOL: u32 = 4;
 /// A process that C code has forked from Python can keep stdin open, so the parent is checked too.
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this, the session expires instead.

@@ -1,6 +1,5 @@
 //! The calls that read the tree, as it is now or as it was.
 
-use super::batch::unless_outage;
 use super::connection::Connection;
 use super::file::{File, pin};
 use super::{DirEntry, Error, ErrorKind, Metadata, Result, engine_kind, is_reserved};
@@ -249,6 +248,13 @@ impl fmt::Debug for View {
 /// Whether the path is `/Shared` or an owner in it.
 fn is_virtual(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
+}
+
+pub(super) fn unless_outage<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if is_connection_failure(&error) => Err(error),
+        result => Ok(result.ok()),
+    }
 }
 
 pub(super) fn parents_of<'a, T>(paths: impl Iterator<Item = &'a OsStr>) -> BTreeMap<OsString, OnceCell<T>> {

@@ -38,7 +38,7 @@ class Failures:
     """Continues past the errors of single paths, and raises them all at the end of its block."""
 
     def __init__(self) -> None:
-        self._errors: list[OSError] = []
+        self.errors: list[OSError] = []
         self.stop = threading.Event()
 
     def run_all(self, work: Callable[[_T], object], items: Sequence[_T]) -> None:
@@ -48,7 +48,7 @@ class Failures:
             except OSError as error:
                 if is_connection_failure(error):
                     raise
-                self._errors.append(error)
+                self.errors.append(error)
 
         run_all(attempt, items, self.stop)
 
@@ -56,12 +56,12 @@ class Failures:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        if kind is not None or not self._errors:
+        if kind is not None or not self.errors:
             return
-        first = self._errors[0]
-        if len(self._errors) == 1:
+        first = self.errors[0]
+        if len(self.errors) == 1:
             raise first
-        lines = [f"{len(self._errors)} paths failed, and the others are done:", *sorted(map(str, self._errors))]
+        lines = [f"{len(self.errors)} paths failed, and the others are done:", *sorted(map(str, self.errors))]
         raise type(first)(first.errno, "\n".join(lines)) from first
 
 

@@ -25,7 +25,7 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/library/src/python.rs.
-PROTOCOL = 3
+PROTOCOL = 4
 _LENGTHS = struct.Struct("<II")
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30
@@ -79,9 +79,9 @@ class Channel:
         socket.send_fds(self._socket, [b"\0"], [descriptor])
         self.check(self.receive()[0])
 
-    def parts(self, op: str, **arguments: object) -> Iterator[tuple[Any, bytearray]]:
+    def parts(self, op: str, payload: bytes = b"", **arguments: object) -> Iterator[tuple[Any, bytearray]]:
         """Sends a request, and yields each part of the reply with its payload."""
-        self.send(op, b"", **arguments)
+        self.send(op, payload, **arguments)
         while True:
             header, size = self.receive()
             if "part" not in self.check(header):

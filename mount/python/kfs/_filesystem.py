@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import io
-import itertools
 import os
 import posixpath
 import stat
@@ -20,7 +19,7 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import isfilelike
 
-from . import _child, _stack, _transactions
+from . import _child, _lists, _stack, _transactions
 from ._bulk import Failures, Pair, run_all, transfer_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
@@ -28,7 +27,8 @@ from ._local import copy_mode, get_each, put_each, replacing
 from ._reader import Reader, read_ranges
 from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path, normalize_path
 from ._sources import Listing, directories, expand, outermost, pair, unfollowable
-from ._tree import MISSING, Tree, links_as_files, may_be_link
+from ._tree import Tree, links_as_files
+from ._walk import Walk
 from ._writer import Writer
 
 Path = str | os.PathLike[str]
@@ -145,13 +145,8 @@ class KfsFileSystem(AbstractFileSystem):
         return self._tree(at).info(normalize_path(path))
 
     def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> Any:
-        try:
-            entries = self._tree(kwargs.get("at")).walk(normalize_path(path), 1)
-        except OSError as error:
-            if not may_be_link(error):
-                raise
-            entries = [self.info(path, **kwargs)]
-        if normalize_path(path) == "/" and not (kwargs.get("at") or self._at or kwargs.get("_is_walk")):
+        entries = self._tree(kwargs.get("at")).entries(normalize_path(path))
+        if normalize_path(path) == "/" and not (kwargs.get("at") or self._at):
             shares = map(decode_info, _child.call(self._login, "shares_entry"))
             entries = sorted([*entries, *shares], key=lambda entry: entry["name"])
         return entries if detail else [entry["name"] for entry in entries]
@@ -177,9 +172,10 @@ class KfsFileSystem(AbstractFileSystem):
     def walk(
         self, path: Path, maxdepth: int | None = None, topdown: bool = True, on_error: Any = "omit", **kwargs: Any
     ) -> Iterator[Any]:
-        # fsspec omits a directory after any error, so an outage would look like an empty tree.
-        on_error = _raise_unless_missing if on_error == "omit" else on_error
-        yield from super().walk(path, maxdepth, topdown, on_error, **{**kwargs, "_is_walk": True})
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+        walk = Walk(self._tree(kwargs.get("at")), topdown, kwargs.get("detail", False), on_error)
+        yield from walk.visit(normalize_path(path), maxdepth)
 
     def exists(self, path: Path, **kwargs: Any) -> bool:
         return self._tree(kwargs.get("at")).lookup(normalize_path(path)) is not None
@@ -195,9 +191,11 @@ class KfsFileSystem(AbstractFileSystem):
         return sum(sizes.values()) if total else sizes
 
     def sizes(self, paths: list[Path]) -> list[int]:
-        found: dict[Path, int] = {}
-        run_all(lambda path: found.setdefault(path, self.size(path)), paths)
-        return [found[path] for path in paths]
+        listing, names = Listing(self._tree()), [normalize_path(path) for path in paths]
+        listing.look_up(names)
+        found: dict[str, int] = {}
+        run_all(lambda name: found.setdefault(name, listing.info(name)["size"]), names)
+        return [found[name] for name in names]
 
     def modified(self, path: Path) -> datetime:
         return decode_time(self.info(path)["mtime"])
@@ -343,7 +341,17 @@ class KfsFileSystem(AbstractFileSystem):
 
     def pipe(self, path: Any, value: Any = None, **kwargs: Any) -> None:
         files = path if isinstance(path, dict) else {path: value}
-        run_all(lambda name: self.pipe_file(name, files[name], **kwargs), list(files))
+        if len(files) == 1:
+            self.pipe_file(*next(iter(files.items())), **kwargs)
+            return
+        intent = "create" if kwargs.get("mode") == "create" else "replace"
+        is_plain = self._is_plain("pipe_file", kwargs.keys() - {"mode"}) and self._publishes_at_once()
+        values = {name: memoryview(content) for name, content in files.items() if is_plain}
+        small = {name: content for name, content in values.items() if content.nbytes <= _lists.MAX_VALUE_BYTES}
+        with Failures() as failures:
+            failures.errors += _lists.write(self._login, [(normalize_path(it), small[it]) for it in small], intent)
+            rest = [name for name in files if name not in small]
+            failures.run_all(lambda name: self.pipe_file(name, files[name], **kwargs), rest)
 
     def put_file(
         self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
@@ -438,9 +446,7 @@ class KfsFileSystem(AbstractFileSystem):
             pairs = [(it, posixpath.join(target, posixpath.basename(it)) if is_into else target) for it in sources]
         if len({target for _, target in pairs}) < len(pairs):
             raise FileExistsError(errno.EEXIST, "several sources would replace each other; move them to other names")
-        # In order, because one pair's target can be another's source.
-        for source, target in pairs:
-            self._with_parents(target, partial(self._call, "rename", source, to=encode_path(target)), source)
+        self._run_list("rename", pairs=[(encode_path(source), encode_path(target)) for source, target in pairs])
 
     def mkdir(self, path: Path, create_parents: bool = True, **kwargs: Any) -> None:
         if not create_parents:
@@ -458,7 +464,7 @@ class KfsFileSystem(AbstractFileSystem):
 
     def rm_file(self, path: Path) -> None:
         self._ensure_current()
-        self._call("remove", path, recursive=False)
+        self._run_list("remove", paths=[encode_path(normalize_path(path))], recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """With `recursive`, a shared folder with members is emptied and stays, and the call fails with EBUSY."""
@@ -471,12 +477,21 @@ class KfsFileSystem(AbstractFileSystem):
         elif recursive:
             paths = [name for top in paths for name in self._unfollowed().find(top, maxdepth, withdirs=True) or [top]]
         deepest_first = sorted(set(paths), key=lambda name: -name.count("/"))
-        with Failures() as failures:
-            for _, level in itertools.groupby(deepest_first, key=lambda name: name.count("/")):
-                failures.run_all(lambda name: self._call("remove", name, recursive=is_whole), list(level))
+        self._run_list("remove", paths=[encode_path(name) for name in deepest_first], recursive=is_whole)
 
     def _call(self, op: str, path: Path, **arguments: object) -> Any:
         return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)
+
+    def _run_list(self, op: str, **arguments: Any) -> None:
+        with Failures() as failures:
+            failures.errors += _lists.run(self._login, op, **arguments)
+
+    def _is_plain(self, method: str, options: object) -> bool:
+        """Whether the child can stand in for the calls of a method, which a subclass or options could change."""
+        return not options and getattr(type(self), method) is getattr(KfsFileSystem, method)
+
+    def _publishes_at_once(self) -> bool:
+        return self._at is None and self._transaction_owner() is None
 
     def _transaction_owner(self) -> Any:
         return _transactions.covering(self, [_transactions.scope(self._login), self._scope])
@@ -579,8 +594,3 @@ def _copy_sparse(source: BinaryIO, target: BinaryIO, callback: Callback) -> None
                 target.write(memoryview(block)[start : start + _HOLE_BYTES])
         callback.relative_update(len(block))
     target.truncate()
-
-
-def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, MISSING):
-        raise error

@@ -68,7 +68,7 @@ def copy_mode(login: Login, path: str) -> int:
 
 def _copy_each(login: Login, op: str, **arguments: object) -> Generator[tuple[int, int], None, None]:
     with contextlib.closing(Channel(login)) as channel:
-        for copied, _ in channel.parts(op, **arguments):
+        for copied, _ in channel.parts(op, b"", **arguments):
             yield from copied
 
 

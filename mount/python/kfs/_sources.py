@@ -15,7 +15,7 @@ from typing import Any
 from fsspec import AbstractFileSystem
 from fsspec.utils import glob_translate, other_paths
 
-from ._bulk import Pair
+from ._bulk import Pair, run_all
 from ._records import Info, normalize_path
 from ._tree import Tree
 
@@ -48,6 +48,10 @@ class Listing(AbstractFileSystem):
                 _report_if_entered(normalize_path(path), name)
         return found
 
+    def look_up(self, paths: list[str]) -> None:
+        if len(paths) > 1:
+            self.listed.update((info["name"], info) for info in self.tree.lookup_all(paths))
+
     def info(self, path: str) -> Info:
         return self.listed.get(path) or self.tree.info(path)
 
@@ -65,20 +69,23 @@ def expand(tree: AbstractFileSystem, path: Any, recursive: bool = False, maxdept
     """The paths that a name, a pattern or a list of them selects, in sorted order."""
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
-    found: set[str] = set()
-    missing: set[str] = set()
-    for item in map(tree._strip_protocol, path if isinstance(path, list) else [path]):
-        tops, depth = [item], maxdepth
+    items = [tree._strip_protocol(item) for item in (path if isinstance(path, list) else [path])]
+    if isinstance(tree, Listing):
+        tree.look_up([item for item in items if recursive or has_magic(item)])
+    tops: list[tuple[str, int | None]] = []
+    for item in items:
         if _is_pattern(tree, item):
             # The pattern counts as one level.
-            tops, depth = tree.glob(item, maxdepth=maxdepth), maxdepth and maxdepth - 1
-        for top in tops:
-            below = tree.find(top, depth, withdirs=True) if recursive and depth != 0 else [top]
-            (found if below else missing).update(below or [top])
+            tops += [(top, maxdepth and maxdepth - 1) for top in tree.glob(item, maxdepth=maxdepth)]
+        else:
+            tops.append((item, maxdepth))
+    found = {top for top, depth in tops if not recursive or depth == 0}
+    trees = [(top, depth) for top, depth in tops if recursive and depth != 0]
+    run_all(lambda top: found.update(tree.find(*top, withdirs=True)), trees)
     if not found:
         raise FileNotFoundError(errno.ENOENT, f"{path}: nothing matches")
     # The call on a missing path reports it.
-    return sorted(found | missing)
+    return sorted(found.union(top for top, _ in tops))
 
 
 def pair(

@@ -40,6 +40,20 @@ class Tree:
     def isdir(self, path: str) -> bool:
         return (info := self.lookup(path)) is not None and info["type"] == "directory"
 
+    def lookup_all(self, paths: list[str]) -> list[Info]:
+        """The paths that exist and involve no symlink, with one request."""
+        found = call(self.login, "infos", paths=[encode_path(path) for path in paths], at=self.at)
+        return [info for info in map(decode_info, filter(None, found)) if info["type"] != "link"]
+
+    def entries(self, path: str) -> list[Info]:
+        """A directory's entries, or the file itself."""
+        try:
+            return self.walk(path, 1)
+        except OSError as error:
+            if not may_be_link(error):
+                raise
+        return [self.info(path)]
+
     def find(self, path: str, depth: int | None, withdirs: bool) -> dict[str, Info]:
         try:
             entries = self.walk(path, depth)
@@ -103,7 +117,7 @@ class Tree:
 
     def _own_entries(self, path: str, depth: int | None) -> list[Info]:
         with contextlib.closing(Channel(self.login)) as channel:
-            parts = channel.parts("walk", path=encode_path(path), depth=depth, at=self.at)
+            parts = channel.parts("walk", b"", path=encode_path(path), depth=depth, at=self.at)
             return [decode_info(fields) for entries, _ in parts for fields in entries]
 
 

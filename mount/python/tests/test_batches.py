@@ -1,9 +1,11 @@
-"""`get` and `put` hand their small files to the child, with the results that single calls have."""
+"""Lists and trees go to the child as a whole, with the results that single calls have."""
 
+import errno
 import os
 import stat
 
 import pytest
+from fsspec import AbstractFileSystem
 from fsspec.callbacks import Callback
 from support import MIB
 
@@ -80,3 +82,73 @@ def test_a_transaction_holds_back_a_put(fs, top, source):
         fs.put(f"{source}/", top, recursive=True)
         assert fs.find(top) == []
     assert len(fs.find(top)) == len(FILES)
+
+
+def test_lists_take_no_request_for_each_path(fs, top, ops):
+    def requests(call, *arguments, **options):
+        ops.clear()
+        call(*arguments, **options)
+        return list(ops)
+
+    old, new = ([f"{top}/{folder}/{name}" for name in FILES] for folder in ("old", "new"))
+    assert requests(fs.pipe, dict(zip(old, FILES.values(), strict=True))) == ["pipe"]
+    assert requests(fs.mv, old, new) == ["rename"]
+    assert requests(fs.sizes, new) == ["infos"]
+    assert fs.cat(top, recursive=True) == dict(zip(new, FILES.values(), strict=True))
+    assert requests(fs.rm, new[:10]) == requests(fs.rm, new[10:], recursive=True) == ["remove"]
+    assert fs.find(top) == []
+
+
+def test_pipe_writes_the_rest_and_names_each_failure(fs, top):
+    fs.pipe({f"{top}/taken": b"old", f"{top}/folder/file": b""})
+    good = {f"{top}/large": b"x" * (MIB + 1), f"{top}/medium": b"y" * MIB, f"{top}/a/b/view": memoryview(b"abc")[::2]}
+    bad = [f"{top}/taken", f"{top}/taken/below", f"{top}/folder", "/Shared/nobody"]
+    with pytest.raises(OSError, match="4 paths failed") as raised:
+        fs.pipe({**dict.fromkeys(bad, b"new"), **good}, mode="create")
+    assert all(path in str(raised.value) for path in bad)
+    assert fs.cat([f"{top}/taken", *good]) == {f"{top}/taken": b"old", **good}
+
+
+def test_a_chain_of_renames_keeps_its_order_and_replaces_no_file_that_is_stuck(fs, top):
+    a, b, c, d, other = (f"{top}/{name}" for name in ("a", "b", "c", "d", "other"))
+    fs.pipe({a: b"a", b: b"b", f"{d}/inside": b"", other: b""})
+    fs.mv([b, a], [c, b])
+    assert fs.cat([b, c]) == {b: b"a", c: b"b"}
+    with pytest.raises(OSError, match="2 paths failed") as raised:
+        fs.mv([c, b, other], [d, c, a])
+    assert raised.value.errno == errno.EISDIR
+    assert fs.cat([a, b, c]) == {a: b"", b: b"a", c: b"b"}
+    with pytest.raises(FileNotFoundError):
+        fs.mv(other, f"{top}/new/name")
+    assert not fs.exists(f"{top}/new")
+
+
+def test_walk_equals_fsspecs_and_lists_the_tree_at_once(fs, top, ops):
+    class ByDirectory(AbstractFileSystem):
+        cachable = False
+        ls = staticmethod(fs.ls)
+
+    def walk(walker, path, pruned=None, **options):
+        for parent, dirs, files in walker.walk(path, **options):
+            if pruned:
+                dirs[:] = [name for name in reversed(dirs) if name != pruned]
+            yield parent, dirs, files
+
+    fs.pipe({f"{top}/{name}": b"" for name in ("file", "a/file", "a/b/c/file", "a/x/file", "b/b/file", "c/file")})
+    fs.mkdir(f"{top}/a/empty")
+    cases = [{}, {"topdown": False}, {"detail": True}, {"pruned": "x"}, {"pruned": "b"}, {"pruned": "b", "maxdepth": 2}]
+    for options in [*cases, {"maxdepth": 1}, {"maxdepth": 2, "topdown": False}]:
+        for path in (top, f"{top}/file", f"{top}/none"):
+            assert list(walk(fs, path, **options)) == list(walk(ByDirectory(), path, **options))
+
+    ops.clear()
+    walker = fs.walk(top)
+    next(walker)
+    assert ops == ["walk"]
+    assert (len(list(walker)), ops) == (8, ["walk", "walk"])
+
+    errors = []
+    assert list(fs.walk(f"{top}/none", on_error=errors.append)) == []
+    assert [type(error) for error in errors] == [FileNotFoundError]
+    with pytest.raises(FileNotFoundError):
+        next(fs.walk(f"{top}/none", on_error="raise"))

@@ -98,7 +98,7 @@ def test_an_interrupted_removal_stops(fs, top):
     child, channel = child_pid(fs), Channel(fs._login)
     os.kill(child, signal.SIGSTOP)
     try:
-        channel.send("remove", path=f"{top}/tree", recursive=True)
+        channel.send("remove", paths=[f"{top}/tree"], recursive=True)
         # The child sees another request as it sees Ctrl-C, but can still reply.
         channel.send("info", path=top, at=None)
     finally:

@@ -1,10 +1,12 @@
-//! Bounds the round trips of mounting and of commands.
+//! Bounds the round trips of mounting, of commands and of Python.
 
 use crate::{executable, mounted, shared};
 use harness::broker::Broker;
 use harness::distance::{DelayProxy, Distance};
 use harness::kafka::Kafka;
 use harness::{Cluster, Mount, sh};
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
 
 const USER: &str = "round-trips";
 const ATTEMPTS: usize = 12;
@@ -13,11 +15,8 @@ const ATTEMPTS: usize = 12;
 #[ignore = "needs Apache Kafka"]
 fn mounting_and_commands_take_few_round_trips() {
     let kafka = Kafka::start_far(Distance::of_ms(100)).unwrap();
-    let cluster = Cluster::start_with(&executable(), |_| Ok(Broker::at(kafka.bootstrap()))).unwrap();
-    let (link, credential) = (kafka.link(0), cluster.dir().join("credential"));
-    std::fs::write(cluster.password_file(USER), Cluster::password(USER)).unwrap();
-    let add = cluster.server_command(&["user", "add", USER]).arg("--password-file").arg(cluster.password_file(USER));
-    add.arg("--credential").arg(&credential).finish().unwrap();
+    let (cluster, credential) = start_cluster(&kafka);
+    let link = kafka.link(0);
     let shell = |script| cluster.shell(script).env("CREDENTIAL", &credential).env("BROKERS", link.address());
 
     takes_at_most(link, "kfs ls", 16, || {
@@ -36,6 +35,49 @@ fn mounting_and_commands_take_few_round_trips() {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
+fn python_takes_few_round_trips_for_trees_and_lists() {
+    const PRELUDE: &str = "import os, kfs
+fs = kfs.KfsFileSystem(brokers=os.environ['BROKERS'], credential=os.environ['CREDENTIAL'])
+new, local = '/new-' + os.environ['RUN'], os.environ['LOCAL']
+names = [f'a{n % 4}/b{n // 4 % 5}/c{n // 20 % 5}/{n}' for n in range(500)]
+files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('files', 'others'))
+";
+    let kafka = Kafka::start_far(Distance::of_ms(100)).unwrap();
+    let (cluster, credential) = start_cluster(&kafka);
+    let link = kafka.link(0);
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
+    let run = Cell::new(0);
+    let python = |brokers: String, code: &str| {
+        let shell = cluster.shell(r#"KFS_PROGRAM=$(command -v kfs) "$PYTHON" -B -c "$CODE""#);
+        let shell = shell.env("PYTHON", &program).env("CODE", format!("{PRELUDE}{code}")).env("BROKERS", brokers);
+        let shell = shell.env("CREDENTIAL", &credential).env("LOCAL", cluster.dir().join("local"));
+        shell.env("RUN", run.get().to_string()).finish().unwrap();
+    };
+    python(kafka.bootstrap(), "fs.pipe({f'/tree/{name}': b'x' for name in names}); fs.get('/tree', local, True)");
+
+    let write_files = "fs.pipe(dict.fromkeys(files, b'x'))";
+    // Each limit includes the login.
+    for (limit, preparation, code) in [
+        (30, "", "assert len(list(fs.walk('/tree'))) == 125"),
+        (40, "", "fs.copy('/tree', new, recursive=True)"),
+        (40, "", "fs.put(local, new, recursive=True)"),
+        (40, "", "fs.get('/tree', local + new, recursive=True); import shutil; shutil.rmtree(local + new)"),
+        (30, "", write_files),
+        (30, write_files, "fs.mv(files, others)"),
+        (25, write_files, "fs.rm(files)"),
+        (25, write_files, "fs.rm(files, recursive=True)"),
+        (30, write_files, "fs.copy(files, new + '/others/', recursive=True)"),
+    ] {
+        takes_at_most(link, code, limit, || {
+            run.update(|run| run + 1);
+            python(kafka.bootstrap(), preparation);
+            python(link.address(), code);
+        });
+    }
+}
+
+#[test]
 fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
     let mount = mounted("borrowed-session");
     let dir = mount.join("a/b/c/d/e/f/g/h");
@@ -51,6 +93,16 @@ fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
     // The last five requests travel together. With a separate session, the mount would send only the barrier.
     assert!(counts.iter().any(|count| (6..=10).contains(count)), "{counts:?}");
     mount.unmount().unwrap();
+}
+
+/// Also returns the user's credential file.
+fn start_cluster(kafka: &Kafka) -> (Cluster, PathBuf) {
+    let cluster = Cluster::start_with(&executable(), |_| Ok(Broker::at(kafka.bootstrap()))).unwrap();
+    let credential = cluster.dir().join("credential");
+    std::fs::write(cluster.password_file(USER), Cluster::password(USER)).unwrap();
+    let add = cluster.server_command(&["user", "add", USER]).arg("--password-file").arg(cluster.password_file(USER));
+    add.arg("--credential").arg(&credential).finish().unwrap();
+    (cluster, credential)
 }
 
 /// Tries again because idle consumers' polls lengthen the chain while an overloaded machine delays the work.

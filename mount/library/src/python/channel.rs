@@ -50,6 +50,11 @@ impl Channel {
         (&self.0).write_all(payload)
     }
 
+    /// Whether Python has sent its next request, or closed the socket.
+    pub fn is_cancelled(&self) -> bool {
+        recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
+    }
+
     /// Completes once Python has stopped waiting for the current request.
     pub async fn cancelled(&self) {
         while !self.is_cancelled() {
@@ -64,9 +69,8 @@ impl Observer for Channel {
         let _ = self.send(&json!({ "part": pairs }), &[]);
     }
 
-    /// Whether Python has sent its next request, or closed the socket.
     fn is_cancelled(&self) -> bool {
-        recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
+        Channel::is_cancelled(self)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Translates Python's requests into calls of [`Kfs`], and their results into JSON.
 
 use super::channel::Channel;
-use crate::{Error, File, Intent, Kfs, Metadata, Pair, Result, Watcher, Writer};
+use super::lists::{Lists, Pair};
+use crate::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
 use kfs_engines::history::author;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
 use proto::message::ChangeKind;
@@ -20,6 +21,11 @@ const ENTRIES_PER_PART: usize = 1000;
 enum Request {
     Info {
         path: RemotePath,
+        at: At,
+    },
+    /// Has `null` for each path that cannot be opened.
+    Infos {
+        paths: Vec<RemotePath>,
         at: At,
     },
     Resolve {
@@ -67,12 +73,16 @@ enum Request {
         to: RemotePath,
     },
     Rename {
-        path: RemotePath,
-        to: RemotePath,
+        pairs: Vec<(RemotePath, RemotePath)>,
     },
     Remove {
-        path: RemotePath,
+        paths: Vec<RemotePath>,
         recursive: bool,
+    },
+    /// Has each file's size. The payload is their content.
+    Pipe {
+        files: Vec<(RemotePath, usize)>,
+        intent: Intent,
     },
     Open {
         path: RemotePath,
@@ -132,8 +142,14 @@ pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
 
 fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, payload: &[u8]) -> Result<Value> {
     let view = |at: At| kfs.view(at.map(|(when, micros)| (when, UNIX_EPOCH + Duration::from_micros(micros))));
+    let lists = Lists { kfs, channel };
     match (request, &mut *stream) {
         (Request::Info { path, at }, _) => return Ok(describe(&path.0, &view(at).metadata(&path.0)?)),
+        (Request::Infos { paths, at }, _) => {
+            let paths = decode_paths(paths);
+            let found = paths.iter().zip(lists.describe(&view(at), &paths)?);
+            return Ok(Value::from_iter(found.map(|(path, found)| found.map(|metadata| describe(path, &metadata)))));
+        }
         (Request::Resolve { path, at }, _) => {
             let found = view(at).resolve(&path.0)?;
             return Ok(json!([describe(&found.path, &found.metadata), found.copy_mode]));
@@ -173,9 +189,16 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         }
         (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
         (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
-        (Request::Rename { path, to }, _) => kfs.rename(&path.0, &to.0)?,
-        (Request::Remove { path, recursive: true }, _) => kfs.remove_all_until(&path.0, channel.cancelled())?,
-        (Request::Remove { path, recursive: false }, _) => kfs.remove(path.0)?,
+        (Request::Rename { pairs }, _) => lists.rename(&decode_pairs(pairs))?,
+        (Request::Remove { paths, recursive: true }, _) => lists.remove_trees(&decode_paths(paths))?,
+        (Request::Remove { paths, recursive: false }, _) => lists.remove(&decode_paths(paths))?,
+        (Request::Pipe { files, intent }, _) => {
+            let mut rest = payload;
+            let files = files.into_iter().map(|(path, size)| Some((path.0, rest.split_off(..size)?)));
+            let files =
+                files.collect::<Option<Vec<_>>>().ok_or_else(|| io::Error::other("the payload is too short"))?;
+            lists.write(&files, intent)?;
+        }
         (Request::Open { path, at }, _) => {
             let file = view(at).open_file(&path.0)?;
             let opened = json!([describe(&path.0, &file.metadata()), file.copy_mode()]);
@@ -226,6 +249,10 @@ fn has_rights_of_python() -> bool {
     rights(std::process::id()).is_some_and(|own| rights(std::os::unix::process::parent_id()) == Some(own))
 }
 
+fn decode_paths(paths: Vec<RemotePath>) -> Vec<PathBuf> {
+    paths.into_iter().map(|path| path.0).collect()
+}
+
 fn decode_pairs(pairs: Vec<(RemotePath, RemotePath)>) -> Vec<Pair> {
     pairs.into_iter().map(|(source, target)| (source.0, target.0)).collect()
 }
@@ -235,7 +262,7 @@ fn describe(path: &Path, metadata: &Metadata) -> Value {
     json!([encode(path), kind, size, mode, seconds(*modified), format!("{content_id:032x}")])
 }
 
-fn describe_error(error: &Error) -> Value {
+pub fn describe_error(error: &Error) -> Value {
     json!([format!("{:?}", error.kind()), error.to_string()])
 }
 

@@ -1,0 +1,189 @@
+//! Passes Python's lists of paths to the engines.
+//!
+//! Each path that fails is a part of the reply, and the others continue. Only an outage fails the request.
+
+use super::channel::Channel;
+use super::requests::describe_error;
+use crate::view::{split, unless_outage};
+use crate::writer::{self, Intent};
+use crate::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
+use anyhow::{bail, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kfs_base::escape::shown;
+use kfs_engines::arguments::in_order;
+use kfs_engines::job::Removal;
+use kfs_engines::remote::place::SHARED;
+use kfs_engines::remote::{Tree, VISITS_IN_FLIGHT, is_connection_failure, umask};
+use kfs_engines::report::{Failures, Reporter};
+use kfs_engines::transfer::upload::{Block, Overwrite};
+use proto::chunk::CHUNK_BYTES;
+use serde_json::json;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+
+/// A source and its exact target.
+pub type Pair = (PathBuf, PathBuf);
+
+pub struct Lists<'a> {
+    pub kfs: &'a Kfs,
+    pub channel: &'a Channel,
+}
+
+impl Lists<'_> {
+    /// `None` for each path that cannot be opened.
+    pub fn describe(&self, view: &View, paths: &[PathBuf]) -> Result<Vec<Option<Metadata>>> {
+        self.run(paths.first(), async |home, _| {
+            let describe = async |path: &PathBuf| {
+                unless_outage(view.open(home, path.as_os_str()).await.map(|entry| Metadata::of(&entry.attr)))
+            };
+            stream::iter(paths).map(&describe).buffered(VISITS_IN_FLIGHT).try_collect().await
+        })
+    }
+
+    /// Writes small files, and creates their missing parents.
+    pub fn write(&self, files: &[(PathBuf, &[u8])], intent: Intent) -> Result<()> {
+        let overwrite = if intent == Intent::Create { Overwrite::Never } else { Overwrite::Always };
+        let mode = 0o666 & !umask();
+        self.run(files.first().map(|(path, _)| path), async |home, failures| {
+            let write = async |index: usize| {
+                let (path, content) = &files[index];
+                let path = new_path(path)?;
+                let place = match writer::find_place(home, path).await {
+                    Err(error) if is_missing(&error) && create_parent(home, path).await? => {
+                        writer::find_place(home, path).await?
+                    }
+                    place => place?,
+                };
+                let target = writer::target_at(&place, mode, overwrite)?;
+                let namespace = self.kfs.connection.namespace(&place.tree);
+                let allowance = namespace.flow.admit(content.len() as u64).await;
+                let mut chunks = content.chunks(CHUNK_BYTES);
+                let next = async || Ok(chunks.next().map(|chunk| Block::Data(chunk.to_vec())));
+                namespace.durably(writer::store(&namespace, &target, intent, next, &allowance)).await
+            };
+            let write = async |index: usize| named(files[index].0.as_os_str(), write(index).await);
+            self.each(files.len(), |index| [files[index].0.as_os_str()], write, failures).await
+        })
+    }
+
+    /// Renames as if one by one, and creates the targets' missing parents.
+    pub fn rename(&self, pairs: &[Pair]) -> Result<()> {
+        // One pair's target can be another's source, which must not be replaced if it has not moved away.
+        let stuck = RefCell::new(BTreeSet::<&Path>::new());
+        self.run(pairs.first().map(|(from, _)| from), async |home, failures| {
+            let attempt = async |from: &Path, to: &Path| {
+                let is_stuck = from.ancestors().chain(to.ancestors()).any(|path| stuck.borrow().contains(path));
+                ensure!(!is_stuck, "an earlier rename of one of these paths has failed");
+                let (from, to) = (from.as_os_str(), new_path(to)?);
+                match self.kfs.rename_in(home, from, to).await {
+                    Err(error)
+                        if is_missing(&error)
+                            && home.child_at(from).await.is_ok()
+                            && create_parent(home, to).await? =>
+                    {
+                        self.kfs.rename_in(home, from, to).await
+                    }
+                    renamed => renamed,
+                }
+            };
+            let rename = async |index: usize| {
+                let (from, to) = &pairs[index];
+                let both = format!("cannot rename {} to {}", shown(from), shown(to));
+                named(both.as_ref(), attempt(from, to).await)
+                    .inspect_err(|_| stuck.borrow_mut().extend([from.as_path(), to.as_path()]))
+            };
+            let paths_of = |index: usize| [pairs[index].0.as_os_str(), pairs[index].1.as_os_str()];
+            self.each(pairs.len(), paths_of, rename, failures).await
+        })
+    }
+
+    /// Removes files and empty directories, as if one by one.
+    pub fn remove(&self, paths: &[PathBuf]) -> Result<()> {
+        self.run(paths.first(), async |home, failures| {
+            let remove = async |index: usize| {
+                let path = paths[index].as_os_str();
+                named(path, self.kfs.remove_in(home, path).await)
+            };
+            self.each(paths.len(), |index| [paths[index].as_os_str()], remove, failures).await
+        })
+    }
+
+    pub fn remove_trees(&self, paths: &[PathBuf]) -> Result<()> {
+        let removal = Removal { recursive: true, ..Removal::default() };
+        self.run(paths.first(), async |home, failures| {
+            let find = async |path: &PathBuf| failures.check(removal.find(home, path.as_os_str(), 0).await);
+            self.until_cancelled(async {
+                let tops: Vec<_> = stream::iter(paths).map(&find).buffered(VISITS_IN_FLIGHT).try_collect().await?;
+                removal.run(tops.into_iter().flatten().collect(), self.channel, failures).await
+            })
+            .await
+        })
+    }
+
+    /// An outage's error names the `first` path, unless it has its own.
+    fn run<T>(
+        &self,
+        first: Option<&PathBuf>,
+        work: impl AsyncFnOnce(&Tree, &Failures<'_>) -> anyhow::Result<T>,
+    ) -> Result<T> {
+        let path = first.map_or(OsStr::new("/"), |path| path.as_os_str());
+        // Dropping the failures reports the last of them.
+        self.kfs.connection.run(path, async |home| work(home, &Failures::new(self.channel)).await)
+    }
+
+    /// Runs a job for each index. After a cancellation, only those that have begun finish.
+    async fn each<'p, const PATHS: usize>(
+        &self,
+        count: usize,
+        paths_of: impl Fn(usize) -> [&'p OsStr; PATHS],
+        job: impl AsyncFn(usize) -> anyhow::Result<()>,
+        failures: &Failures<'_>,
+    ) -> anyhow::Result<()> {
+        let attempt = async |index: usize| if self.channel.is_cancelled() { Ok(()) } else { job(index).await };
+        let mut results = pin!(in_order(0..count, |index| paths_of(*index), &attempt));
+        while let Some(result) = results.next().await {
+            failures.check(result)?;
+        }
+        Ok(())
+    }
+
+    async fn until_cancelled(&self, job: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+        tokio::select! {
+            biased;
+            () = self.channel.cancelled() => bail!("the call was cancelled"),
+            result = Box::pin(job) => result,
+        }
+    }
+}
+
+impl Reporter for Channel {
+    fn notice(&self, _: String) {}
+
+    fn failure(&self, error: &anyhow::Error) {
+        let described = describe_error(&Error::new(engine_kind(error), error));
+        // This fails only if the socket is closed, which cancels the request.
+        let _ = self.send(&json!({ "part": { "failed": described } }), &[]);
+    }
+}
+
+/// Adds `path` to the error of one job. An outage keeps its type, by which it ends the other jobs.
+fn named(path: &OsStr, result: anyhow::Result<()>) -> anyhow::Result<()> {
+    result
+        .map_err(|error| if is_connection_failure(&error) { error } else { Error::from_engine_at(path, error).into() })
+}
+
+fn is_missing(error: &anyhow::Error) -> bool {
+    engine_kind(error) == ErrorKind::NotFound
+}
+
+/// Users of object stores expect no directories. False for `/Shared`, where a real one would hide all later shares.
+async fn create_parent(home: &Tree, path: &OsStr) -> anyhow::Result<bool> {
+    let Some((dir, _)) = split(path).filter(|(dir, _)| Path::new(dir) != Path::new("/").join(SHARED)) else {
+        return Ok(false);
+    };
+    Box::pin(home.mkdir(&dir, true, 0o777 & !umask())).await?;
+    Ok(true)
+}
