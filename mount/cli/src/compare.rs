@@ -52,7 +52,9 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
             return;
         }
         let below = path.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
-        found.borrow_mut().insert(below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned(), effect);
+        let name = below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned();
+        // A file in place of a directory is deleted and created.
+        found.borrow_mut().entry(name).and_modify(|earlier| *earlier = Effect::Replace).or_insert(effect);
     };
     let options = Options {
         recursive: is_dir,

@@ -9,8 +9,8 @@ use crate::location::spelling::{Intent, explain_missing};
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::transfer::Options;
-use kfs_engines::transfer::copy::Copier;
+use kfs_engines::report::Failures;
+use kfs_engines::transfer::{self, Direction, Options};
 use std::ffi::OsString;
 use std::path::Path;
 
@@ -46,9 +46,12 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
             is_before_sharing |= home.enter(path).await?.root != home.root && from.enter(path).await?.root == from.root;
         }
         let copy = async |options: Options<'_>, terminal: &Terminal| {
-            let mut copier = Copier::new(home, uploaders, options, terminal);
-            copier.is_before_sharing = is_before_sharing;
-            copier.run(&from, &matches, to).await
+            let failures = Failures::new(terminal);
+            let mut copy = transfer::Transfer::new(Direction::Copy, home, uploaders, options, terminal, &failures);
+            copy.from = &from;
+            copy.is_before_sharing = is_before_sharing;
+            copy.run(&matches, to.as_ref()).await?;
+            failures.finish()
         };
         args.flags.run(Transfer::Copy, copy).await
     })

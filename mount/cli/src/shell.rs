@@ -144,7 +144,7 @@ impl Shell<'_> {
                 let name =
                     self.checked(&name, if file.ends_with(&name) { Intent::Create } else { Intent::Change }).await?;
                 ensure!(file.exists(), "UPLOAD: there is no local file {}", shown(file));
-                transfer::put_one(&remote.enter(&name).await?, uploaders, file, &name, &Terminal::new(true)).await?;
+                transfer::put_one(remote, uploaders, file, &name, &Terminal::new(true)).await?;
                 outln!("uploaded {} as {}", file.display(), name.display())?;
                 Ok(())
             }

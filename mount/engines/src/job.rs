@@ -205,6 +205,17 @@ impl Step {
         self.ends.dir.place.get()
     }
 
+    /// [`Step::dir`] for a step that is being carried out.
+    pub fn parent(&self) -> &Place {
+        self.dir().expect("a step runs after its directory is created")
+    }
+
+    /// Takes over the directory that the caller has just created for this step.
+    pub fn adopt(&mut self, dir: Place) {
+        self.action = plan::Action::Merge;
+        self.ends.own.iter().for_each(|own| _ = own.place.set(dir.clone()));
+    }
+
     /// The target, once it exists as a directory.
     pub fn own_dir(&self) -> Option<&Place> {
         self.ends.own.as_ref()?.place.get()

@@ -84,6 +84,10 @@ impl<'a> Failures<'a> {
         self.is_serious.get()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.last.borrow().is_none()
+    }
+
     pub fn finish(&self) -> Result<()> {
         self.last.take().map_or(Ok(()), Err)
     }

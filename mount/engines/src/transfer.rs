@@ -5,7 +5,7 @@
 //! transfer keeps the parts that it can verify.
 
 pub mod attributes;
-pub mod copy;
+mod copy;
 pub mod delta;
 pub mod download;
 pub mod exclude;
@@ -14,35 +14,31 @@ mod file_list;
 mod filter;
 pub mod flow;
 mod get;
-mod mirror;
 pub mod own_files;
 pub mod partial;
 mod put;
 pub mod ranges;
 pub mod rechunk;
 mod run;
+mod sources;
 mod stream;
 mod target;
+mod tops;
 mod unfinished;
 pub mod upload;
 
 pub use file_list::FileList;
 pub use filter::Filter;
-pub use get::{get, get_entry, get_one};
-pub use put::{UnreadableSource, Uploaders, put, put_one};
+pub use put::{UnreadableSource, Uploaders};
+pub use run::{Direction, Transfer, get, get_entry, get_one, put, put_one};
 pub use stream::{is_standard_input, write_entry, write_range};
 pub use target::TargetMode;
 
-use crate::job::{Change, Effect};
+use crate::job::plan::{Existing, Extras, Policy};
+use crate::job::{Change, Settings, Totals};
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, is_generated};
-use crate::report::Reporter;
-use exclude::Root;
-use kfs_base::escape::shown;
-use proto::Time;
+use crate::remote::{RemoteError, is_generated, umask};
 use proto::chunk::CHUNK_BYTES;
-use proto::message::{Attr, Refusal};
-use std::cell::Cell;
 use std::ffi::OsStr;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -91,81 +87,27 @@ pub struct Options<'a> {
     pub index: Option<&'a delta::Index>,
 }
 
-/// The progress of a transfer.
-#[derive(Default)]
-pub struct Totals {
-    pub files: Cell<u64>,
-    /// The size of `files`, which can be more than was sent.
-    pub bytes: Cell<u64>,
-    /// Files that were left as they are at the target.
-    pub skipped: Cell<u64>,
-    /// Those of `files` that have replaced another.
-    pub replaced: Cell<u64>,
-    /// The files that a mirror has deleted.
-    pub deleted: Cell<u64>,
-}
-
-impl Options<'_> {
-    fn report(&self, effect: Effect, path: impl AsRef<Path>, is_dir: bool) {
-        self.on_change.iter().for_each(|on_change| on_change(Change { effect, path: path.as_ref(), is_dir }));
-    }
-
-    /// Notes a file or symlink that has arrived at `target`.
-    fn count(&self, target: impl AsRef<Path>, has_replaced: bool, size: u64) {
-        self.report(if has_replaced { Effect::Replace } else { Effect::Create }, target, false);
-        if let Some(totals) = self.totals {
-            totals.files.update(|files| files + 1);
-            totals.replaced.update(|files| files + u64::from(has_replaced));
-            totals.bytes.update(|bytes| bytes.saturating_add(size));
+impl<'a> Options<'a> {
+    fn policy(&self, direction: Direction) -> Policy {
+        let existing = match (self.no_clobber, self.update) {
+            // A file that is skipped would stay in its outbox without a word.
+            (true, _) if self.move_after.is_some() => Existing::Refuse,
+            (true, _) => Existing::Skip,
+            (_, true) => Existing::Update,
+            _ => Existing::Replace,
+        };
+        Policy {
+            existing,
+            extras: if self.delete { Extras::DeleteLast } else { Extras::Keep },
+            keeps_newer: self.keep_newer,
+            preserves: self.preserve,
+            local_umask: (direction == Direction::Get).then(umask),
+            ..Policy::default()
         }
     }
 
-    fn skip(&self, size: u64, bar: &indicatif::ProgressBar) {
-        bar.inc(size);
-        self.totals.iter().for_each(|totals| totals.skipped.update(|files| files + 1));
-    }
-
-    fn excludes(&self, top: &Root, path: &Path, is_dir: bool) -> bool {
-        let is_match = self.filter.is_some_and(|filter| filter.excludes(top, path, is_dir));
-        let below = path.strip_prefix(top.path()).unwrap_or(path);
-        self.files_from.is_some_and(|list| !list.visit(below, is_dir, is_match)) || is_match
-    }
-
-    /// Whether the filter selects a file that is not excluded.
-    fn picks(&self, top: &Root, path: &Path, size: u64, mtime: Time) -> bool {
-        self.filter.is_none_or(|filter| filter.picks(top, path, size, mtime))
-    }
-
-    /// `--update` needs the sources' times, or its next run would take a copy for a later edit.
-    fn keeps_mtimes(&self) -> bool {
-        self.preserve || self.update
-    }
-
-    /// The mode that `-p` gives an existing target, if that differs from `old`.
-    ///
-    /// Only `--delete` makes the target an exact copy, which may open it to more users. It never does that to a top
-    /// directory, which may be what keeps the tree private.
-    fn carried_mode(&self, old: u32, source: u32, is_top_dir: bool) -> Option<u32> {
-        let executable_by_readers = (old & 0o044) >> 2;
-        let allowed = if self.delete && !is_top_dir { 0o777 } else { 0o700 | old | executable_by_readers };
-        let mode = (old & 0o7000) | (source & allowed & 0o777);
-        let is_mirror = self.preserve && (self.update || self.delete);
-        (is_mirror && !self.dry_run && mode != old & 0o7777).then_some(mode)
-    }
-
-    /// Whether to skip a source that the command names.
-    fn excludes_source(&self, top: &Root, is_dir: bool, reporter: &dyn Reporter) -> anyhow::Result<bool> {
-        let Some(filter) = self.filter else { return Ok(false) };
-        filter.check(top)?;
-        let is_excluded = filter.excludes(top, top.path(), is_dir);
-        if is_excluded {
-            reporter.notice(format!("skipped {}: it matches --exclude", shown(top.path())));
-        }
-        Ok(is_excluded)
-    }
-
-    fn index(&self) -> delta::Index {
-        self.index.cloned().unwrap_or_else(delta::Index::of_user)
+    fn settings(&self) -> Settings<'a> {
+        Settings { dry_run: self.dry_run, max_delete: self.max_delete, on_change: self.on_change, totals: self.totals }
     }
 }
 
@@ -195,21 +137,9 @@ pub fn is_large(size: u64) -> bool {
     size > LARGE_BYTES
 }
 
-pub fn mtime_of(meta: &std::fs::Metadata) -> Time {
-    Time { secs: meta.mtime(), nanos: meta.mtime_nsec() as u32 }
-}
-
 /// The time since a file was last written or renamed. Unlike the mtime, programs cannot set it.
 fn age_of(meta: &std::fs::Metadata) -> Duration {
     (UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32)).elapsed().unwrap_or_default()
-}
-
-/// The uploaded file, or `None` if `--no-clobber` has kept another. Nothing else causes `Exists`.
-fn published(path: &OsStr, result: anyhow::Result<Attr>) -> anyhow::Result<Option<Attr>> {
-    match result {
-        Err(error) if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Exists))) => Ok(None),
-        result => result.map(Some).map_err(|error| with_path(path, error)),
-    }
 }
 
 fn with_path(path: &OsStr, error: anyhow::Error) -> anyhow::Error {

@@ -371,7 +371,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
     }
 
     async fn replan(&self, step: &Step) -> Result<Step> {
-        let target = step.dir().expect("a copy has its directory").find(&step.path).await?;
+        let target = step.parent().find(&step.path).await?;
         Ok(self.survey.examine(Pair::again(step, target)).await?.0)
     }
 }

@@ -207,7 +207,7 @@ impl Place {
     }
 
     /// The entry at `path`, which is in this directory.
-    pub(super) async fn find(&self, path: &Path) -> Result<Option<Node>> {
+    pub async fn find(&self, path: &Path) -> Result<Option<Node>> {
         let Place::Remote(tree, dir) = self else { return Ok(path.symlink_metadata().ok().map(Node::from)) };
         let found = lookup(&tree.session, *dir, &name_of(path)?).await.map_err(RemoteError::call(path.as_os_str()))?;
         let Some(attr) = found else { return Ok(None) };

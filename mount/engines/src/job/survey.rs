@@ -172,6 +172,7 @@ impl<'a, S: Selection> Survey<'a, S> {
     }
 
     fn resolve_clashes(&self, sources: &mut Vec<Source>) {
+        sources.sort_by_key(|source| source.origin);
         let Some(last) = sources.pop() else { return };
         sources.retain(|earlier| {
             let merges = earlier.node.facts().is_dir() && last.node.facts().is_dir();

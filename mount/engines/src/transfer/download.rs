@@ -9,10 +9,9 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_client::content::MAX_WINDOW;
+use proto::Ino;
 use proto::log::Topic;
 use proto::message::{Attr, FileKind, StoredExtent};
-use proto::{Ino, Time};
-use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::ops::Range;
@@ -179,13 +178,5 @@ impl Download<'_> {
                 return gap(end..page.attr.size).map(|()| page.attr);
             }
         }
-    }
-}
-
-/// Sets the modification time and leaves the access time.
-pub fn only_mtime(mtime: Time) -> Timestamps {
-    Timestamps {
-        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-        last_modification: Timespec { tv_sec: mtime.secs, tv_nsec: mtime.nanos.into() },
     }
 }

@@ -43,13 +43,16 @@ impl FileList {
 
     /// Whether to copy this entry of the source. Nothing below an excluded entry counts as missing.
     pub(super) fn visit(&self, path: &Path, is_dir: bool, is_excluded: bool) -> bool {
-        let leads_on = is_dir && self.has_below(path);
         self.unseen.borrow_mut().remove(path);
-        if is_excluded && leads_on {
+        if is_excluded && is_dir && self.has_below(path) {
             self.unseen.borrow_mut().retain(|listed| !listed.starts_with(path));
         }
+        self.selects(path, is_dir)
+    }
+
+    pub(super) fn selects(&self, path: &Path, is_dir: bool) -> bool {
         let reach = if self.is_recursive { usize::MAX } else { 1 };
-        leads_on || path.ancestors().take(reach).any(|path| self.listed.contains(path))
+        is_dir && self.has_below(path) || path.ancestors().take(reach).any(|path| self.listed.contains(path))
     }
 
     /// Whether a listed path leads through this one.

@@ -6,16 +6,18 @@
 
 use super::target::Sources;
 use super::{Options, ResumeKey, TargetMode};
+use crate::job::{Node, Place};
 use crate::report::Reporter;
 use anyhow::Result;
 use kfs_base::escape::shown;
+use kfs_client::LossMark;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 const DIR: &str = "unfinished";
 const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -43,14 +45,15 @@ impl Unfinished {
         Unfinished { file, is_exact: options.target == TargetMode::Exact }
     }
 
-    /// Whether an earlier run has created the directory with this identity. If so, tells the user.
-    pub async fn resumes(
-        &self,
-        identity: &str,
-        is_empty: impl Future<Output = Result<bool>>,
-        target: &OsStr,
-        reporter: &dyn Reporter,
-    ) -> Result<bool> {
+    /// Whether an earlier run has created this directory. If so, tells the user.
+    pub async fn resumes(&self, dir: &Node, target: &OsStr, reporter: &dyn Reporter) -> Result<bool> {
+        let identity = &identity(dir);
+        let is_empty = async {
+            anyhow::Ok(match dir.entry() {
+                Some(dir) => dir.tree.scan_up_to(dir.attr.ino, 1).await?.is_empty(),
+                None => fs::read_dir(target).is_ok_and(|mut entries| entries.next().is_none()),
+            })
+        };
         match self.file.as_ref().filter(|file| !has_expired(file)).and_then(|file| fs::read(file).ok()) {
             Some(recorded) if recorded == identity.as_bytes() => {}
             // That run ended before its first file, so a directory with entries is not its own.
@@ -80,13 +83,31 @@ impl Unfinished {
         }
     }
 
-    pub fn exists(&self) -> bool {
-        self.file.as_ref().is_some_and(|file| file.exists())
+    /// Ends the record once the transfer to `top` can no longer be lost.
+    pub async fn complete(&self, top: Option<&Place>) {
+        if let Some(Place::Remote(tree, _)) = top.filter(|_| self.file.as_ref().is_some_and(|file| file.exists()))
+            && let Some(client) = tree.session.client()
+        {
+            // The logout would wait for this, and the command can still be interrupted or fail until then.
+            client.durability().wait_until_durable().await;
+            if client.durability().check(LossMark::LOGIN).is_err() {
+                return;
+            }
+        }
+        self.end();
     }
 
     pub fn end(&self) {
         self.file.iter().for_each(|file| drop(fs::remove_file(file)));
     }
+}
+
+/// A local creation time tells a new directory from a deleted one with the same inode number.
+pub(super) fn identity(dir: &Node) -> String {
+    let (_, ino) = dir.identity();
+    let Node::Local(meta) = dir else { return ino.to_string() };
+    let created = meta.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    format!("{ino} {}", created.unwrap_or_default().as_nanos())
 }
 
 fn write(file: &Path, identity: &str) -> io::Result<()> {

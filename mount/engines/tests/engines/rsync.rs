@@ -7,9 +7,8 @@ use super::users::User;
 use anyhow::{Result, ensure};
 use kfs_engines::job::{Change, Effect};
 use kfs_engines::remote::Remote;
-use kfs_engines::report::Silent;
-use kfs_engines::transfer::copy::Copier;
-use kfs_engines::transfer::{self, Filter, Options, TargetMode, Uploaders};
+use kfs_engines::report::{Failures, Silent};
+use kfs_engines::transfer::{self, Direction, Filter, Options, TargetMode, Transfer, Uploaders};
 use kfs_support::random::Random;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -183,7 +182,13 @@ async fn kfs(remote: &Remote, command: &str, source: &Path, target: &Path, patte
     match command {
         "put" => transfer::put(remote, &uploaders, &sources, to, options, &Silent).await?,
         "get" => transfer::get(remote, &sources, target, options, &Silent).await?,
-        _ => Copier::new(remote, &uploaders, options, &Silent).run(remote, &sources, to).await?,
+        _ => {
+            let failures = Failures::new(&Silent);
+            Transfer::new(Direction::Copy, remote, &uploaders, options, &Silent, &failures)
+                .run(&sources, target)
+                .await?;
+            failures.finish()?;
+        }
     }
     Ok(changes.take())
 }

@@ -1,8 +1,8 @@
 //! What sync knows about one path: its state on each side, and its base.
 
 use super::{RelPath, Sketch, host};
+use kfs_engines::job::mtime_of;
 use kfs_engines::transfer::attributes::remote_mode;
-use kfs_engines::transfer::mtime_of;
 use proto::message::{Attr, Expected, FileKind};
 use proto::{Ino, NamespaceId, Position, Time};
 use serde::{Deserialize, Serialize};

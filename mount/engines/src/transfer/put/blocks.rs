@@ -1,8 +1,9 @@
 //! Reads a local file for its upload, and tells afterwards whether the blocks are one version of it.
 
+use crate::job::mtime_of;
 use crate::transfer::extents::{is_zero, skip_hole};
 use crate::transfer::upload::Block;
-use crate::transfer::{age_of, mtime_of, read_chunk};
+use crate::transfer::{age_of, read_chunk};
 use proto::chunk::CHUNK_BYTES;
 use std::fs::{File, Metadata};
 use std::hash::BuildHasher;

@@ -7,166 +7,168 @@ use super::blocks::Blocks;
 use super::durability::Durability;
 use super::exports::Exports;
 use super::source::{self, Source};
-use super::{Entry, Put};
-use crate::remote::{RemoteError, is_connection_failure};
-use crate::transfer::run::Run;
-use crate::transfer::upload::{Overwrite, Target};
-use crate::transfer::{Effect, STANDARD, age_of, dir_of, with_path};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use super::{changed, expected, key_of};
+use crate::job::plan::Action;
+use crate::job::{self, Change, Copied, Effect, Job, Node, Step};
+use crate::remote::{RemoteError, Tree, is_connection_failure};
+use crate::transfer::download::Download;
+use crate::transfer::run::Transfer;
+use crate::transfer::upload::{LocalSource, Overwrite, Target};
+use crate::transfer::{STANDARD, age_of, dir_of, with_path};
+use anyhow::{Context, Error, Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::chunk::ChunkName;
-use proto::message::{Expected, Refusal};
-use proto::{Ino, Name};
+use proto::message::Refusal;
+use proto::{Ino, NamespaceId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
-/// Chooses the files to move.
 pub struct Mover {
     min_age: Duration,
     /// Empty if the user allows them.
     exports: Exports,
     /// The source of each target.
-    claims: RefCell<BTreeMap<(Ino, Name), PathBuf>>,
+    claims: RefCell<BTreeMap<PathBuf, PathBuf>>,
     young: Cell<usize>,
+    durability: RefCell<BTreeMap<NamespaceId, Rc<OnceCell<Durability>>>>,
 }
 
 impl Mover {
-    pub(super) fn new(sources: &[OsString], min_age: Duration, run: &Run<'_>) -> Result<Mover> {
+    pub(crate) fn new(sources: &[OsString], min_age: Duration, transfer: &Transfer<'_>) -> Result<Mover> {
         ensure!(sources.iter().all(|source| source != STANDARD), "--move cannot delete standard input; omit it");
         let (dirs, files): (Vec<&Path>, Vec<&Path>) = sources.iter().map(Path::new).partition(|path| path.is_dir());
-        let exports = if run.options.allow_nfs_export { Exports::default() } else { Exports::read()? };
+        let exports = if transfer.options.allow_nfs_export { Exports::default() } else { Exports::read()? };
         for dir in dirs {
             source::check_directory(dir).and_then(|()| exports.check(dir)).with_context(|| unmovable(dir))?;
         }
-        for dir in BTreeSet::from_iter(files.into_iter().map(dir_of).filter(|_| !run.options.dry_run)) {
-            source::recover(dir, run.reporter);
+        for dir in BTreeSet::from_iter(files.into_iter().map(dir_of).filter(|_| !transfer.options.dry_run)) {
+            source::recover(dir, transfer.job.reporter);
         }
-        Ok(Mover { min_age, exports, claims: RefCell::default(), young: Cell::new(0) })
+        Ok(Mover { min_age, exports, claims: RefCell::default(), young: Cell::new(0), durability: RefCell::default() })
     }
 
-    /// Whether to move this file to `place`.
-    pub(super) fn accepts(&self, place: &(Ino, Name), file: &Entry) -> Result<bool> {
-        if age_of(&file.meta) < self.min_age {
+    /// Whether to move this entry to `target`.
+    pub(crate) fn accepts(
+        &self,
+        job::Source { node, path, is_named, .. }: &job::Source,
+        target: &Path,
+    ) -> Result<bool> {
+        let Node::Local(meta) = node else { return Ok(false) };
+        if meta.is_dir() {
+            // Emptied directories stay in an outbox, and must not come back once a consumer has removed them.
+            return Ok(*is_named || !source::has_only_directories(path));
+        }
+        if age_of(meta) < self.min_age {
             self.young.update(|count| count + 1);
             return Ok(false);
         }
-        self.exports.check(dir_of(&file.source)).with_context(|| unmovable(&file.source))?;
+        self.exports.check(dir_of(path)).with_context(|| unmovable(path))?;
         let mut claims = self.claims.borrow_mut();
-        let first = claims.entry(place.clone()).or_insert_with(|| file.source.clone());
-        ensure!(
-            *first == file.source,
-            "{}: {} has the same target; rename one of them",
-            unmovable(&file.source),
-            shown(&*first)
-        );
+        let first = claims.entry(target.to_owned()).or_insert_with(|| path.clone());
+        ensure!(first == path, "{}: {} has the same target; rename one of them", unmovable(path), shown(&*first));
         Ok(true)
     }
 
-    pub(super) fn finish(&self, run: &Run<'_>) {
+    /// A dry run also names the sources that would go.
+    pub(crate) fn finish(&self, job: &Job<'_>, steps: &[Step]) {
+        if let Some(on_change) = job.settings.on_change.filter(|_| job.settings.dry_run) {
+            for step in
+                steps.iter().filter(|step| !step.has_dir_source() && (step.writes() || step.action == Action::Equal))
+            {
+                on_change(Change { effect: Effect::Delete, path: &step.input().path, is_dir: false });
+            }
+        }
         if let count @ 1.. = self.young.get() {
-            run.reporter
+            job.reporter
                 .notice(format!("kept {count} file{} younger than --min-age", if count == 1 { "" } else { "s" }));
         }
     }
-}
 
-pub(super) async fn move_file(
-    put: &Put<'_>,
-    durability: &Durability,
-    (place, file): (&(Ino, Name), &Entry),
-    bar: &ProgressBar,
-) -> Result<()> {
-    let Err(error) = transfer(put, durability, place, file, bar).await else { return Ok(()) };
-    let error = with_path(&file.target, error);
-    let reason = match error.downcast_ref() {
-        _ if is_connection_failure(&error) => return Err(error),
-        _ if file.source.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => {
-            anyhow!("another program has moved or deleted it")
-        }
-        Some(RemoteError::Refused { refusal: Refusal::Exists | Refusal::Conflict, path }) => {
-            anyhow!("another client has just changed {path}")
-        }
-        _ => error,
-    };
-    Err(reason.context(unmovable(&file.source)))
-}
-
-/// [`move_file`] for a dry run.
-pub(super) async fn preview(put: &Put<'_>, place: &(Ino, Name), file: &Entry) -> Result<()> {
-    if put.options.no_clobber
-        && let Some(old) = put.existing(place, file).await?
-    {
-        let local = File::open(&file.source).with_context(|| unmovable(&file.source))?;
-        if !put.keep_if_equal(file, &local, &old, &put.flow.admit(file.meta.len()).await).await? {
-            return Err(differs(&file.target).context(unmovable(&file.source)));
+    pub(crate) fn explain(error: Error) -> Error {
+        match error.downcast_ref() {
+            Some(RemoteError::Refused { refusal: Refusal::Exists, path }) => {
+                anyhow!("{path} exists and differs; remove it, or omit -n")
+            }
+            _ => error,
         }
     }
-    put.upload(place, file, &ProgressBar::hidden()).await?;
-    put.options.report(Effect::Delete, &file.source, false);
-    Ok(())
-}
 
-fn differs(target: &OsStr) -> anyhow::Error {
-    anyhow!("{} exists and differs; remove it, or omit -n", shown(target))
+    pub(crate) async fn move_file(&self, put: &Transfer<'_>, step: &Step, progress: &ProgressBar) -> Result<Copied> {
+        let (result, source) = (self.upload_and_delete(put, step, progress).await, &step.input().path);
+        let Err(error) = result else { return result };
+        let error = with_path(step.path.as_os_str(), error);
+        let reason = match error.downcast_ref() {
+            _ if is_connection_failure(&error) => return Err(error),
+            _ if source.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => {
+                anyhow!("another program has moved or deleted it")
+            }
+            Some(RemoteError::Refused { refusal: Refusal::Exists | Refusal::Conflict, .. }) => changed(&step.path),
+            _ => error,
+        };
+        Err(reason.context(unmovable(source)))
+    }
+
+    async fn upload_and_delete(&self, put: &Transfer<'_>, step: &Step, progress: &ProgressBar) -> Result<Copied> {
+        let (job::Source { node: Node::Local(meta), path: local, .. }, Some(facts)) = (step.input(), step.source)
+        else {
+            unreachable!("a moved file is local")
+        };
+        let (uploader, target) = put.target(step, &facts)?;
+        let (tree, path, size) = (step.parent().slot(&step.path)?.0, step.path.as_os_str(), meta.len());
+        let durability = Rc::clone(self.durability.borrow_mut().entry(target.dir.namespace()).or_default());
+        let durability = durability.get_or_try_init(|| Durability::new(uploader.client.clone())).await?;
+        // A consumer may have removed the target since it was listed.
+        let old = step.ends.target.as_ref().filter(|_| step.replaced().is_some());
+        if old.is_some() && expected(step.parent().find(&step.path).await?.as_ref()) != expected(old) {
+            return Ok(Copied::Outdated(changed(&step.path).context(unmovable(local))));
+        }
+        let allowance = put.flow.admit(size).await;
+        let source = Source::open(local, meta).await?;
+        let chunks = if let Some(old) = old.and_then(Node::entry).filter(|_| step.action == Action::Equal) {
+            // The plan's comparison was made before the source was checked.
+            let download = Download { tree, path, ino: old.attr.ino, allowance: &allowance, progress };
+            ensure!(download.equals(&old.attr, &source.file).await?, "it has changed during the command");
+            (&source.file).rewind()?;
+            Node::from(old.clone()).place().set(&step.path, put.job.attributes(step), put.job.reporter).await?;
+            chunks_of(tree, path, old.attr.ino).await?
+        } else {
+            let overwrite = if old.is_some() { Overwrite::Only(expected(old)) } else { Overwrite::Never };
+            let (target, mut blocks) = (Target { overwrite, ..target }, Blocks::new(&source.file, meta));
+            let (file, next) = (Some(LocalSource { file: &source.file, originals: &[] }), async || Ok(blocks.read()?));
+            let uploaded = uploader.send(&target, key_of(&target, size), file, next, &allowance, progress).await?;
+            // List the chunks first, because a consumer may remove the file as soon as it has its name.
+            let is_inline = old.is_none() && size <= uploader.client.content().inline_bytes() as u64;
+            let chunks = match uploaded.ino().filter(|_| !is_inline) {
+                Some(ino) => chunks_of(tree, path, ino).await?,
+                None => Vec::new(),
+            };
+            source.check(blocks.digest())?;
+            uploader.publish(uploaded, &target).await?;
+            if old.is_some() {
+                put.job.reporter.notice(format!("replaced {}; -n keeps existing files", shown(path)));
+            }
+            chunks
+        };
+        drop(allowance);
+        durability.wait(chunks).await?;
+        source.delete(put.job.reporter).await?;
+        Ok(Copied::Bytes(size))
+    }
 }
 
 fn unmovable(source: &Path) -> String {
     format!("cannot move {}", shown(source))
 }
 
-async fn transfer(
-    put: &Put<'_>,
-    durability: &Durability,
-    place: &(Ino, Name),
-    file: &Entry,
-    bar: &ProgressBar,
-) -> Result<()> {
-    let (Entry { target: path, meta, .. }, options, size) = (file, put.options, file.meta.len());
-    let old = put.existing(place, file).await?;
-    let allowance = put.flow.admit(size).await;
-    let source = Source::open(&file.source, meta).await?;
-    let compares = options.no_clobber || options.update;
-    let chunks = match &old {
-        Some(old) if compares && put.keep_if_equal(file, &source.file, old, &allowance).await? => {
-            options.skip(size, bar);
-            chunks_of(put, path, old.ino).await?
-        }
-        Some(_) if options.no_clobber => bail!(differs(path)),
-        Some(old) if put.postpone(place, file, old) => return Ok(()),
-        _ => {
-            let overwrite = if old.is_some() { Overwrite::Only(Expected::of(old.as_ref())) } else { Overwrite::Never };
-            let target = Target { overwrite, ..put.target_of(place, file, old.as_ref())? };
-            let mut blocks = Blocks::new(&source.file, meta);
-            let uploaded =
-                put.send(&target, size, Some(&source.file), async || Ok(blocks.read()?), &allowance, bar).await?;
-            // List the chunks first, because a consumer may remove the file as soon as it has its name.
-            let is_inline = old.is_none() && size <= put.uploader.client.content().inline_bytes() as u64;
-            let chunks = match uploaded.ino().filter(|_| !is_inline) {
-                Some(ino) => chunks_of(put, path, ino).await?,
-                None => Vec::new(),
-            };
-            source.check(blocks.digest())?;
-            put.uploader.publish(uploaded, &target).await?;
-            options.count(path, old.is_some(), size);
-            if old.is_some() {
-                put.run.reporter.notice(format!("replaced {}; -n keeps existing files", shown(path)));
-            }
-            chunks
-        }
-    };
-    drop(allowance);
-    durability.wait(chunks).await?;
-    source.delete(put.run.reporter).await
-}
-
-async fn chunks_of(put: &Put<'_>, path: &OsStr, ino: Ino) -> Result<Vec<ChunkName>> {
+async fn chunks_of(tree: &Tree, path: &OsStr, ino: Ino) -> Result<Vec<ChunkName>> {
     let mut chunks = Vec::new();
-    put.remote.each_extent(path, ino, 0..u64::MAX, |extent| chunks.push(extent.chunk)).await?;
+    tree.each_extent(path, ino, 0..u64::MAX, |extent| chunks.push(extent.chunk)).await?;
     Ok(chunks)
 }

@@ -5,9 +5,10 @@
 //! other program uses, and checked there. If a kill leaves it under that name, the next run renames it back.
 
 use super::blocks::Blocks;
+use crate::job::mtime_of;
 use crate::report::Reporter;
+use crate::transfer::dir_of;
 use crate::transfer::own_files::STATE_DIR;
-use crate::transfer::{dir_of, mtime_of};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
