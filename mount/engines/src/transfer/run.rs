@@ -8,7 +8,7 @@ use super::sources::{Named, Scope};
 use super::stream::Stream;
 use super::{Options, STANDARD, TargetMode, Uploaders};
 use crate::job::plan::{Action, Attributes};
-use crate::job::{Carrier, Copied, Job, Node, Place, Source, Step};
+use crate::job::{Carrier, Copied, Job, Node, Place, Step};
 use crate::remote::{Entry, RemoteError, Tree};
 use crate::report::{Failures, Reporter, Silent};
 use anyhow::{Context, Error, Result, ensure};
@@ -43,7 +43,7 @@ pub struct Transfer<'a> {
     pub(super) flow: Flow,
     pub(super) index: Index,
     pub(super) mover: Option<Mover>,
-    /// By [`Source::origin`].
+    /// By [`crate::job::Source::origin`].
     pub(super) scopes: Vec<Scope>,
     /// Named sources whose targets lie in the copy of another, by their target directory.
     pub(super) nested: RefCell<BTreeMap<PathBuf, Named>>,
