@@ -9,12 +9,14 @@ use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use kfs_engines::remote::{Entry, Tree};
 use kfs_engines::report::Silent;
+use kfs_engines::transfer::download::Download;
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target, Uploaded, Uploader};
 use kfs_engines::transfer::{self, Options, Uploaders};
-use proto::message::{Attr, Expected};
+use proto::message::{Attr, AttrChange, Expected};
 use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::path::Path;
 
 const FILES: usize = 200;
 const PRIVATE: u32 = 0o600;
@@ -118,6 +120,60 @@ fn comparing_downloads_no_content() {
         assert_eq!(site.read("/tree/0").await?, changed);
         Ok(())
     });
+}
+
+#[test]
+fn a_batch_of_comparisons_takes_one_round_trip() {
+    with_cluster(async |_, far, dir| {
+        let (uploader, local) = (&uploader(far), &dir.join("local"));
+        fs::write(local, b"same")?;
+        let write = async |target: Target| uploader.publish(send(uploader, &target, b"same").await?, &target).await;
+        let targets = (0..FILES).map(|number| target(far, number, Overwrite::Never, Inherit::Nothing));
+        let files = try_join_all(targets.map(&write)).await?;
+        let results = within(1, "compare", try_join_all(files.iter().map(|file| is_equal(far, file, local)))).await?;
+        assert_eq!(results, [true; FILES]);
+        Ok(())
+    });
+}
+
+#[test]
+fn only_the_same_bytes_are_equal_however_a_file_is_stored() {
+    with_cluster(async |near, _, dir| {
+        let (uploader, local) = (&uploader(near), &dir.join("local"));
+        let write = async |number, parts: &[&str]| {
+            let target = target(near, number, Overwrite::Always, Inherit::Nothing);
+            for part in parts {
+                append(uploader, &target, part.as_bytes()).await?;
+            }
+            anyhow::Ok(near.resolve(format!("/{number}").as_ref()).await?)
+        };
+        let resize = async |file: Attr, size| {
+            uploader.set_attributes(file.ino, AttrChange { size: Some(size), ..AttrChange::default() }).await
+        };
+        let files = [
+            (write(0, &["abcd"]).await?, "abcd"),
+            (write(1, &["ab", "cd"]).await?, "abcd"),
+            (write(2, &["\0\0", "cd"]).await?, "\0\0cd"),
+            (write(3, &[""]).await?, ""),
+            (write(4, &["abcde"]).await?, "abcd"),
+            (write(5, &["ab"]).await?, "ab\0\0"),
+        ];
+        for (file, content) in files {
+            resize(file.clone(), content.len() as u64).await?;
+            for other in ["", "ab", "abcd", "abcde", "abcd\0", "xbcd", "abcx", "\0\0cd", "ab\0\0", "\0\0\0\0"] {
+                fs::write(local, other)?;
+                assert_eq!(is_equal(near, &file, local).await?, other == content, "{content:?} and {other:?}");
+            }
+        }
+        Ok(())
+    });
+}
+
+async fn is_equal(tree: &Tree, file: &Attr, local: &Path) -> Result<bool> {
+    let (flow, progress) = (Flow::new(Rate::default()), &ProgressBar::hidden());
+    let allowance = &flow.admit(file.size).await;
+    let download = Download { tree, path: local.as_os_str(), ino: file.ino, allowance, progress };
+    Ok(download.compare(&fs::File::open(local)?, |_| ()).await?.is_some())
 }
 
 fn target(tree: &Tree, number: usize, overwrite: Overwrite, inherit: Inherit) -> Target {

@@ -2,8 +2,9 @@
 
 use super::audit::audit;
 use super::*;
+use crate::command::DecodedRequest;
 use proto::message::{
-    Acl, AclKind, ChangeKind, Envelope, Expected, Extension, FeedRequest, FeedResponse, HistoryRequest,
+    Acl, AclKind, BatchedChange, ChangeKind, Envelope, Expected, Extension, FeedRequest, FeedResponse, HistoryRequest,
     HistoryResponse, Inherit, Mark, NewContent, Overwrite, Publish, Quota, Response, Rights, When, XattrHow,
 };
 
@@ -359,5 +360,10 @@ fn version_7_understands_neither() {
     let client = &mut world.open(1);
     assert_eq!(world.call_extended(client, request.request.op, request.extension), Err(Refusal::NotUnderstood));
     let layout = Op::View(View::Layout { ino: ROOT, from: 0, limit: 9 });
-    assert_eq!(world.call(client, layout), Err(Refusal::NotUnderstood));
+    assert_eq!(world.call(client, layout.clone()), Err(Refusal::NotUnderstood));
+
+    let time = world.now();
+    let then = vec![BatchedChange { time, op: layout, payload_bytes: 0 }];
+    let batch = Request { then, ..Request::bare(Acked::default(), time, unlink(ROOT, "old")) };
+    assert_eq!(DecodedRequest::new(batch, None, 7).err(), Some(Refusal::NotUnderstood));
 }

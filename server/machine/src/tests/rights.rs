@@ -16,8 +16,8 @@ use proto::keys::PublicKey;
 use proto::login::CredentialId;
 use proto::message::{
     Access, AccountRefusal, AccountRequest, AccountResponse, AclKind, CopyPass, Expected, Extension, FallocateHow,
-    FeedCursor, FeedRequest, HistoryRequest, HistoryResponse, InitialContent, Mark, Member, Quota, Range, Relocate,
-    Resource, Response, Role, ShareChange, UserKey, When, XattrHow,
+    FeedCursor, FeedRequest, HistoryRequest, HistoryResponse, Inherit, InitialContent, Mark, Member, NewContent,
+    Overwrite, Publish, Quota, Range, Relocate, Resource, Response, Role, ShareChange, UserKey, When, XattrHow,
 };
 
 const SHARE: NamespaceId = NamespaceId::FIRST_SHARE;
@@ -213,6 +213,10 @@ fn calls(needs: Role, calls: impl IntoIterator<Item = Extension>) -> Vec<Case> {
     calls.into_iter().map(|call| Case { needs, op: Extension::CARRIER, extension: Some(call) }).collect()
 }
 
+fn publish(content: NewContent) -> Extension {
+    Extension::Publish(Box::new(Publish { content, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::All }))
+}
+
 /// Every request type that names an inode.
 fn inode_cases(tree: &Tree) -> Vec<Case> {
     let Tree { root: dir, file: ino, symlink, chunk, mark } = *tree;
@@ -227,6 +231,7 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         View::Readlink { ino: symlink },
         View::Xattrs { ino },
         View::Extents { ino, from: 0, limit: 9 },
+        View::Layout { ino, from: 0, limit: 9 },
     ];
     let locks = [
         LockOp::Lock { ino, lock: lock(LockMode::Shared), wait: false },
@@ -256,6 +261,9 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
     ];
     let modified = [
         (moved.clone(), Extension::Checked(Expected::Absent)),
+        (create(dir, "file", FileKind::File), publish(NewContent::Inline { size: 4, key: None })),
+        (create(dir, "new", FileKind::File), publish(NewContent::Copy { ino, mark: None })),
+        (create(dir, "new", FileKind::File), publish(NewContent::Copy { ino, mark: Some(mark) })),
         (moved, Extension::Whiteout { uid: Owner::Namespace, gid: Owner::Namespace }),
         (create(dir, "new", FileKind::File), Extension::Tmpfile),
         (link(ino, dir, "new"), Extension::Tmpfile),
@@ -393,6 +401,11 @@ fn content_and_names_do_not_cross_namespaces() {
         ] {
             let result = world.call(&mut client, op);
             assert!(matches!(result, Err(Refusal::NotPermitted | Refusal::CrossNamespace)), "{result:?}");
+        }
+        for mark in [None, Some(own.mark), Some(other.mark)] {
+            let copy = publish(NewContent::Copy { ino: other.file, mark });
+            let result = world.call_extended(&mut client, create(own.root, "new", FileKind::File), copy);
+            assert!(matches!(result, Err(Refusal::NotPermitted | Refusal::Stale)), "{result:?}");
         }
     }
     world.assert_consistent();

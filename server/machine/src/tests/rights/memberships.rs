@@ -4,8 +4,8 @@ use super::*;
 use proto::message::FeedResponse;
 
 const WITH_LATE_MEMBER: [(User, Role); 2] = [(User::Writer, Role::Writer), (User::Stranger, Role::Writer)];
-const ALL_ROUTES: [&str; 10] =
-    ["feed", "view", "id", "snapshot", "restore", "hold", "versions", "deleted", "former", "snapshots"];
+const ALL_ROUTES: [&str; 11] =
+    ["feed", "view", "id", "snapshot", "restore", "copy", "hold", "versions", "deleted", "former", "snapshots"];
 
 fn history(world: &mut World, client: &mut Client, request: HistoryRequest) -> HistoryResponse {
     match world.response_to(client, Extension::History(request)) {
@@ -51,6 +51,7 @@ impl Deletion {
             (Extension::CARRIER, Extension::History(HistoryRequest::Resolve(When::Mark(mark.id)))),
             (Extension::CARRIER, Extension::History(HistoryRequest::Resolve(When::Snapshot("after".into())))),
             (create(dir, &format!("copy{id}"), FileKind::File), Extension::Restore { mark, ino }),
+            (create(dir, "copy", FileKind::File), publish(NewContent::Copy { ino, mark: Some(mark) })),
             (Extension::CARRIER, Extension::History(HistoryRequest::Hold { source: mark })),
         ] {
             found.push(world.call_extended(client, op, extension).is_ok());
