@@ -29,7 +29,7 @@ fn cp_copies_whole_files_or_changes_nothing() {
         fails itself k cp -r /team /Shared/cpowner/team/a; fails itself k cp /a/file /a
         for path in . ./file host:; do fails 'kfs get' k cp /a/file $path; done
         fails 'same target' k cp '/?/file' /new; fails '-r copies' k cp /a /c; test ! -e c
-        fails 'is a directory' k cp -T /a/file /team; fails 'only one of them' k cp -rT /a /b/file
+        fails 'is a directory' k cp -T /a/file /team; fails 'not a directory' k cp -rT /a /b/file
         fails 'no such directory' k cp /a/file /b/file/
         fails 'nothing was changed' login env -C $PWD/a kfs cp file /team"#;
     run(&owner, body);
