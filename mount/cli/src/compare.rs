@@ -1,4 +1,4 @@
-//! `kfs compare`: a dry run of `put --update --delete`, with the output and the exit code of a comparison.
+//! `kfs compare`: the plan of `put --update --delete`, with the output and the exit code of a comparison.
 
 use super::connection::{check_paths, with_uploads};
 use super::failure::Differences;
@@ -12,10 +12,11 @@ use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
 use kfs_client::connect::{Access, load_config};
-use kfs_engines::job::{Change, Effect};
-use kfs_engines::transfer::{self, Options, TargetMode};
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use kfs_engines::job::Step;
+use kfs_engines::job::plan::{self, Action};
+use kfs_engines::report::Failures;
+use kfs_engines::transfer::{Direction, Options, TargetMode, Transfer};
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
@@ -45,17 +46,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         "{} is not a file or directory",
         shown(&args.local)
     );
-    let (own_files, found) = (own_files::list(Some(&config)), RefCell::new(BTreeMap::new()));
-    let filter = args.filter.read()?;
-    let note = |Change { effect, path, is_dir }: Change<'_>| {
-        if is_dir && effect != Effect::Replace && filter.picks_files() {
-            return;
-        }
-        let below = path.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
-        let name = below.or(path.file_name().map(Path::new)).unwrap_or(path).to_owned();
-        // A file in place of a directory is deleted and created.
-        found.borrow_mut().entry(name).and_modify(|earlier| *earlier = Effect::Replace).or_insert(effect);
-    };
+    let (own_files, filter) = (own_files::list(Some(&config)), args.filter.read()?);
     let options = Options {
         recursive: is_dir,
         update: true,
@@ -65,36 +56,45 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         dereference: args.dereference,
         filter: Some(&filter),
         own_files: Some(&own_files),
-        on_change: Some(&note),
         ..Options::default()
     };
-    let local = match &args.local {
-        local if local == Path::new(transfer::STANDARD) => Path::new(".").join(local),
-        // The slash follows the link. Other sources keep their spelling, so that patterns mean the same as in `put`.
-        local if is_dir && local.is_symlink() => local.join(""),
-        local => local.clone(),
-    };
-    let compared = with_uploads(&config, async |home, uploaders| {
+    // The slash follows the link. Other sources keep their spelling, so that patterns mean the same as in `put`.
+    let local = if is_dir && args.local.is_symlink() { args.local.join("") } else { args.local.clone() };
+    let terminal = Terminal::new(true);
+    let failures = Failures::new(&terminal);
+    let mut steps = Vec::new();
+    with_uploads(&config, async |home, uploaders| {
         check_paths(home, from_ref(&args.remote), Intent::Read).await?;
         home.open(&args.remote).await?;
-        transfer::put(home, uploaders, &[local.into()], &args.remote, options, &Terminal::new(true)).await
-    });
-    let printed = found.borrow().iter().try_for_each(|(path, effect)| print(path, *effect, args.json));
-    compared.map_err(|error| explain_missing(error, from_ref(&args.remote)))?;
+        let transfer = Transfer::new(Direction::Put, home, uploaders, options, &terminal, &failures);
+        steps = transfer.plan(&local, args.remote.as_ref()).await?;
+        Ok(())
+    })
+    .map_err(|error| explain_missing(error, from_ref(&args.remote)))?;
+    let extras = HashSet::<&Path>::from_iter(plan::removals(&steps).into_iter().map(|step| &*step.path));
+    let status = |step: &Step| match step.action {
+        Action::Create | Action::Delete if filter.picks_files() && (step.has_dir_source() || step.has_dir_target()) => {
+            None
+        }
+        Action::Create => Some("local-only"),
+        Action::Delete => extras.contains(&*step.path).then_some("remote-only"),
+        Action::Replace | Action::ReplaceNewer | Action::Displace | Action::Refuse(_) => Some("differs"),
+        Action::Merge | Action::Equal | Action::Skip | Action::Spare => None,
+    };
+    let found = Vec::from_iter(steps.iter().filter_map(|step| Some((&step.path, status(step)?))));
+    let printed = found.iter().try_for_each(|(path, status)| print(args, path, status));
+    failures.finish()?;
     if let Err(error @ PrintError::Failed(_)) = printed {
         return Err(error.into());
     }
-    ensure!(found.borrow().is_empty(), Differences);
+    ensure!(found.is_empty(), Differences);
     Ok(())
 }
 
-fn print(path: &Path, effect: Effect, is_json: bool) -> Result<(), PrintError> {
-    let status = match effect {
-        Effect::Create => "local-only",
-        Effect::Replace => "differs",
-        Effect::Delete => "remote-only",
-    };
-    match is_json {
+fn print(args: &CompareArgs, target: &Path, status: &str) -> Result<(), PrintError> {
+    let below = target.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
+    let path = below.or(target.file_name().map(Path::new)).unwrap_or(target);
+    match args.json {
         true => outln!("{}", with_path(serde_json::json!({ "status": status }), path.as_os_str())),
         false => outln!("{status}\t{}", shown(path)),
     }

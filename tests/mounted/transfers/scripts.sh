@@ -176,6 +176,11 @@ differs was-dir remote-only was-dir/f differs was-file"
     files get/synced/{.kfs/pairing,file}
     k get -rT --delete /cp get 2>&1 | grep 'not deleting get/synced: it is a synced folder'
     test -e get/synced/file
+    # Nor does a file of the same name displace it.
+    k put get/f /cp/synced
+    fails 'get/synced: is a directory' k get -rT --delete /cp get
+    test -e get/synced/file
+    k rm /cp/synced
     fails 'cannot write absent/f' k get --dry-run /cp/f absent/f
 
     # A source that replaces a directory is read before the extra files go.

@@ -1,13 +1,14 @@
 //! Walks the source and the target together, and asks the planner about each path. It changes nothing.
 
 use super::node::Listing;
-use super::plan::{Action, Facts};
+use super::plan::{Action, Facts, Obstacle};
 use super::{Dir, Ends, Extra, Fate, Job, Node, Place, Selection, Source, Step, Top};
 use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, files_in_flight, walk};
 use crate::report::Work;
 use anyhow::{Context, Result, anyhow};
 use futures_util::future::{OptionFuture, try_join_all};
 use futures_util::{StreamExt, stream};
+use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Name;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,11 +50,11 @@ type Names = BTreeMap<OsString, Vec<Source>>;
 impl Job<'_> {
     pub async fn plan(&self, tops: Vec<Top>, selection: &impl Selection) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
-        let add = |step| {
+        let add = |step, _: &ProgressBar| {
             steps.push(step);
             Ok(())
         };
-        self.survey(tops, selection, add).await?;
+        self.visit_all(tops, selection, add).await?;
         Ok(steps)
     }
 
@@ -64,6 +65,19 @@ impl Job<'_> {
         selection: &impl Selection,
         mut emit: impl FnMut(Step) -> Result<()>,
     ) -> Result<()> {
+        let emit = |step: Step, progress: &ProgressBar| match step.is_reported() {
+            true => progress.suspend(|| emit(step)),
+            false => emit(step),
+        };
+        self.visit_all(tops, selection, emit).await
+    }
+
+    async fn visit_all(
+        &self,
+        tops: Vec<Top>,
+        selection: &impl Selection,
+        mut emit: impl FnMut(Step, &ProgressBar) -> Result<()>,
+    ) -> Result<()> {
         let pairs = Vec::from_iter(tops.into_iter().map(Pair::named));
         let nodes = pairs.iter().flat_map(|top| top.sources.iter().map(|source| &source.node).chain(&top.target));
         let work = Work::Entries("listing");
@@ -71,8 +85,7 @@ impl Job<'_> {
         let progress = if has_tree { self.reporter.progress(work) } else { work.counter() };
         progress.set_length(pairs.len() as u64);
         let survey = Survey::new(self, selection);
-        let emit = |step: Step| if step.is_reported() { progress.suspend(|| emit(step)) } else { emit(step) };
-        walk(pairs, &progress, |pair| survey.visit(pair), emit).await
+        walk(pairs, &progress, |pair| survey.visit(pair), |step| emit(step, &progress)).await
     }
 }
 
@@ -121,7 +134,7 @@ impl<'a, S: Selection> Survey<'a, S> {
         let policy = &self.job.policy;
         let mut nodes = pair.sources.iter().map(|source| &source.node).chain(&pair.target);
         let is_skipped = policy.skips_folders && nodes.any(|node| matches!(node, Node::Folder(_)));
-        let fate = self.fate(&pair);
+        let fate = pair.sources.is_empty().then(|| self.fate(&pair)).flatten();
         if is_skipped || fate == Some(Fate::Spare) {
             return Ok((spared(pair.path), Vec::new()));
         }
@@ -161,9 +174,9 @@ impl<'a, S: Selection> Survey<'a, S> {
         Ok((step, children))
     }
 
-    /// `None` unless the path is an extra. Of merged sources, the most careful decides.
+    /// Whether the target may be deleted. Of merged sources, the most careful decides.
     fn fate(&self, pair: &Pair) -> Option<Fate> {
-        let node = pair.target.as_ref().filter(|_| pair.sources.is_empty())?;
+        let node = pair.target.as_ref()?;
         let is_nested = pair.above.is_some_and(|action| action != Action::Merge);
         let extra = |origin: &usize| Extra { origin: *origin, path: &pair.path, node, is_nested };
         let fate = pair.origins.iter().map(|origin| self.selection.fate(extra(origin))).max()?;
@@ -197,7 +210,13 @@ impl<'a, S: Selection> Survey<'a, S> {
             }
             _ => false,
         };
-        Ok((decide(is_equal), facts))
+        match (decide(is_equal), target) {
+            // What is spared as an extra is spared as an obstacle too.
+            (Action::Displace, Some(target)) if self.fate(pair) != Some(Fate::Delete) => {
+                Ok((Action::Refuse(Obstacle::of(&target)), facts))
+            }
+            (action, _) => Ok((action, facts)),
+        }
     }
 
     /// Lists the sides that are directories, and pairs their entries.

@@ -50,12 +50,12 @@ impl Transfer<'_> {
         let live = entries().filter(|source| !source.tree.is_past());
         let sources = BTreeMap::from_iter(live.map(|source| (source.attr.ino, &source.path)));
         let named = || copies().filter(|step| step.input().is_named);
-        let parents = || named().filter_map(|step| inode(step.dir().or(step.own_dir())?));
+        let mut parents = named().filter_map(|step| inode(step.dir().or(step.own_dir())?));
         // An old version of a parent can hold a folder that is a share now.
         let may_be_private = self.is_before_sharing
-            || !parents().all(is_shared)
-                && entries().any(|source| source.tree.is_past() && !is_shared(source.attr.ino));
-        for target in parents().chain(copies().filter_map(|step| ino(step.ends.target.as_ref()?))) {
+            || !parents.all(is_shared) && entries().any(|source| source.tree.is_past() && !is_shared(source.attr.ino));
+        let changed = named().filter(|step| step.writes()).filter_map(|step| inode(step.dir()?));
+        for target in changed.chain(copies().filter_map(|step| ino(step.ends.target.as_ref()?))) {
             if let Some(source) = sources.get(&target) {
                 bail!(
                     "cannot copy a source onto or into itself: {} is on both sides; choose another target",

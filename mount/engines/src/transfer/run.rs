@@ -6,6 +6,7 @@ use super::flow::Flow;
 use super::put::Mover;
 use super::sources::{Named, Scope};
 use super::stream::Stream;
+use super::unfinished::Unfinished;
 use super::{Options, STANDARD, TargetMode, Uploaders};
 use crate::job::plan::{Action, Attributes};
 use crate::job::{Carrier, Copied, Job, Node, Place, Step};
@@ -169,6 +170,14 @@ impl<'a> Transfer<'a> {
             unfinished.complete(steps.first().and_then(Step::own_dir)).await;
         }
         Ok(())
+    }
+
+    /// The plan of a dry run for one source.
+    pub async fn plan(mut self, path: &Path, to: &Path) -> Result<Vec<Step>> {
+        let paths = [as_name(path).into()];
+        let Some(source) = self.open(&paths).await?.pop().flatten() else { return Ok(Vec::new()) };
+        let (tops, _) = Box::pin(self.choose_targets(&paths, &[source], to, &Unfinished::default())).await?;
+        Box::pin(self.job.plan(tops, &self)).await
     }
 
     /// Copies each source to exactly its target, and creates missing parents. Without [`Options::recursive`], the copy

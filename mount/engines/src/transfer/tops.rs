@@ -9,6 +9,7 @@ use super::unfinished::{Unfinished, identity};
 use super::{Options, TargetMode, dir_of};
 use crate::job::plan::Action;
 use crate::job::{Effect, Node, Place, Source, Step, Top};
+use crate::remote::place::may_link_to_share;
 use crate::remote::{
     Destination, Entry, RemoteError, VISITS_IN_FLIGHT, is_connection_failure, means_directory, names, no_directory,
     path_of, umask,
@@ -121,8 +122,8 @@ impl Transfer<'_> {
         pairs: Vec<(Source, PathBuf)>,
         mut known: BTreeMap<PathBuf, Located>,
     ) -> Result<Vec<Top>> {
-        let is_dir = |(source, _): &&(Source, PathBuf)| source.node.facts().is_dir();
-        let dirs = BTreeSet::from_iter(pairs.iter().filter(is_dir).map(|(_, target)| target.clone()));
+        let is_dir = |source: &Source| source.node.facts().is_dir();
+        let dirs = BTreeSet::from_iter(pairs.iter().filter(|(source, _)| is_dir(source)).map(|(_, to)| to.clone()));
         let (mut named, mut nested) = (BTreeMap::<PathBuf, Vec<Source>>::new(), BTreeMap::<_, Vec<_>>::new());
         for (source, target) in pairs {
             if self.job.failures.check(self.assign(&source, &target))? != Some(true) {
@@ -150,9 +151,13 @@ impl Transfer<'_> {
             let Located { dir, node } = match (known.get(&path), known.get(dir_of(&path))) {
                 (Some(found), _) => found.clone(),
                 _ if path.file_name().is_none() => this.locate(&path).await?,
-                (_, Some(Located { node: Some(dir), .. })) => {
-                    Located { node: dir.place().find(&path).await?, dir: Some(dir.place()) }
-                }
+                (_, Some(Located { node: Some(dir), .. })) => match dir.place().find(&path).await? {
+                    // A directory that the command names goes through a link to a share.
+                    Some(Node::Remote(link)) if may_link_to_share(&link.attr) && sources.iter().any(is_dir) => {
+                        this.locate(&path).await?
+                    }
+                    node => Located { dir: Some(dir.place()), node },
+                },
                 (_, Some(_)) => Located::default(),
                 // The failure of its directory has been named.
                 (_, None) => return anyhow::Ok(None),

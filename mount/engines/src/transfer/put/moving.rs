@@ -125,8 +125,9 @@ impl Mover {
         let durability = Rc::clone(self.durability.borrow_mut().entry(target.dir.namespace()).or_default());
         let durability = durability.get_or_try_init(|| Durability::new(uploader.client.clone())).await?;
         // A consumer may have removed the target since it was listed.
-        let old = step.ends.target.as_ref().filter(|_| step.replaced().is_some());
-        if old.is_some() && expected(step.parent().find(&step.path).await?.as_ref()) != expected(old) {
+        let old = if step.replaced().is_some() { step.parent().find(&step.path).await? } else { None };
+        let old = old.as_ref();
+        if old.is_some() && expected(old) != expected(step.ends.target.as_ref()) {
             return Ok(Copied::Outdated(changed(&step.path).context(unmovable(local))));
         }
         let allowance = put.flow.admit(size).await;
