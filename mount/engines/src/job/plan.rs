@@ -1,5 +1,8 @@
 //! Decides what a job does with each path, and in which order. It does no I/O.
 
+#[cfg(test)]
+mod tests;
+
 use super::mass_deletion::is_mass_deletion;
 use proto::Time;
 use std::cmp::Reverse;
