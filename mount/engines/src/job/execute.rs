@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_client::{LossMark, Unconfirmed};
 use proto::NamespaceId;
-use proto::message::{Op, Refusal, SessionOp};
+use proto::message::{Op, Refusal, Relocate, SessionOp};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -31,6 +31,7 @@ const MAX_NAMED_FILES: usize = 20;
 struct Run<'a> {
     job: &'a Job<'a>,
     explain: &'a dyn Fn(Error) -> Error,
+    guard: Option<&'a Relocate>,
     /// Each changed namespace, with a mark from before its first change. A relayed session has none.
     changed: RefCell<BTreeMap<NamespaceId, (Tree, Option<LossMark>)>>,
 }
@@ -45,7 +46,7 @@ struct Writes<'a, S, C> {
 impl Job<'_> {
     /// Fails only after an outage, or if no file fits the quota. Bad entries go to [`Job::failures`].
     pub async fn run(&self, steps: &[Step], selection: &impl Selection, carrier: &impl Carrier) -> Result<()> {
-        let run = Run { job: self, explain: &|error| carrier.explain(error), changed: RefCell::default() };
+        let run = Run { job: self, explain: &|error| carrier.explain(error), guard: None, changed: RefCell::default() };
         let writes = Writes { run: &run, survey: Survey::new(self, selection), carrier };
         for step in steps {
             match step.action {
@@ -80,9 +81,12 @@ impl Job<'_> {
 
     /// [`Job::run`] for a plan without sources.
     pub async fn remove(&self, steps: &[Step], explain: &dyn Fn(Error) -> Error) -> Result<()> {
-        let run = Run { job: self, explain, changed: RefCell::default() };
-        run.remove(plan::removals(steps)).await?;
-        run.confirm().await
+        Run { job: self, explain, guard: None, changed: RefCell::default() }.remove_all(steps).await
+    }
+
+    /// [`Job::remove`] during the move of a folder into a share. The server refuses each removal once `guard` has ended.
+    pub async fn remove_guarded(&self, steps: &[Step], guard: Option<&Relocate>) -> Result<()> {
+        Run { job: self, explain: &|error| error, guard, changed: RefCell::default() }.remove_all(steps).await
     }
 
     pub fn attributes(&self, step: &Step) -> Attributes {
@@ -97,6 +101,11 @@ impl Job<'_> {
 }
 
 impl Run<'_> {
+    async fn remove_all(&self, steps: &[Step]) -> Result<()> {
+        self.remove(plan::removals(steps)).await?;
+        self.confirm().await
+    }
+
     async fn remove(&self, steps: Vec<&Step>) -> Result<()> {
         let work = Work::Entries("removing");
         let progress = if steps.len() > 1 { self.job.reporter.progress(work) } else { work.counter() };
@@ -128,7 +137,7 @@ impl Run<'_> {
         let node = step.ends.folder.as_ref().or(step.ends.target.as_ref());
         let (node, dir) = node.zip(step.dir()).expect("only a listed entry is deleted");
         if self.will_change(step) {
-            return node.remove(dir, &step.path).await;
+            return node.remove(dir, &step.path, self.guard).await;
         }
         if let Node::Folder(child) = node {
             child.refuse_members().await?;

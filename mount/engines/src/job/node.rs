@@ -6,7 +6,7 @@ use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, name
 use crate::report::{Reporter, Vanished};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
-use proto::message::{AttrChange, Delete, Expected, Extension, FileKind, Op, Refusal, Upload};
+use proto::message::{AttrChange, Delete, Expected, Extension, FileKind, Op, Refusal, Relocate, Upload};
 use proto::{Ino, Name, Time};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use std::collections::BTreeMap;
@@ -136,15 +136,17 @@ impl Node {
 
     /// Deletes this file or empty directory from `dir`. False if it is gone already.
     ///
-    /// A local file, and one that was listed at a mark, stays if another has taken its place since.
-    pub(super) async fn remove(&self, dir: &Place, path: &Path) -> Result<bool> {
+    /// A local file, and one that was listed at a mark, stays if another has taken its place since. A `guard`
+    /// replaces that check.
+    pub(super) async fn remove(&self, dir: &Place, path: &Path, guard: Option<&Relocate>) -> Result<bool> {
         let removed = match (self, dir) {
             (Node::Remote(entry), Place::Remote(tree, dir)) => {
                 let (dir, name) = (*dir, name_of(path)?);
                 let delete = if entry.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
                 let is_checked = tree.is_past() && !entry.is_dir();
                 let check = is_checked.then(|| Extension::Checked(Expected::of(Some(&entry.attr))));
-                let request = tree.session.request(Op::Delete(delete), check);
+                let request =
+                    tree.session.request(Op::Delete(delete), guard.cloned().map(Extension::Relocate).or(check));
                 request.await.map(drop).map_err(RemoteError::call(path.as_os_str()))
             }
             (Node::Folder(child), Place::Remote(_, dir)) => child.remove((*dir, name_of(path)?)).await,
@@ -200,6 +202,10 @@ impl Source {
 }
 
 impl Place {
+    pub fn ino(&self) -> Option<Ino> {
+        if let Place::Remote(_, ino) = self { Some(*ino) } else { None }
+    }
+
     /// The tree, directory and name of the remote entry at `path`, which is in this directory.
     pub fn slot(&self, path: &Path) -> Result<(&Tree, Ino, Name)> {
         let Place::Remote(tree, dir) = self else { bail!("{} is not remote", shown(path)) };

@@ -17,7 +17,7 @@ mod sharing;
 
 pub use failure::{Cause, Failure};
 pub(crate) use rechunk::referenced_prefix;
-pub use relocation::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
+pub use relocation::SmallFile;
 pub use sharing::ShareCall;
 
 use super::relay::Relay;
@@ -69,7 +69,6 @@ pub enum Output {
     Rechunked { is_rewritten: bool },
     Fingerprint(String),
     Preflight(PreflightResponse),
-    Contents(Vec<Option<Bytes>>),
     Done,
 }
 

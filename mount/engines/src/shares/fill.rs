@@ -1,152 +1,149 @@
-//! Makes a share equal to a directory tree, encrypting everything with the share's key.
+//! The jobs that make a share equal to a directory tree, encrypting everything with the share's key.
 //!
 //! The last step for each inode stores a stamp of its source in the nanoseconds of its access time. A later pass, from
 //! any machine, keeps exactly the inodes whose stamp still matches.
 
-use super::inventory::{Inventory, Node};
+use super::inventory::{Inventory, Item};
 use super::space;
+use crate::job::plan::{Attributes, Existing, Facts, Policy};
+use crate::job::{Carrier, Copied, Extra, Fate, Job, Node, Place, Selection, Source, Step, Top};
 use crate::remote::place::source_tag;
-use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
-use crate::remote::{Tree, pipeline};
-use crate::report::{Reporter, Work};
-use anyhow::Result;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use crate::remote::session::{SessionError, SmallFile};
+use crate::remote::{Entry, Tree};
+use crate::report::{Failures, Reporter, Silent};
+use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
 use proto::message::{Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Relocate, Upload};
-use proto::{Ino, Time};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::ffi::OsStr;
+use proto::{Ino, Name, Time};
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 
 const BYTES_IN_FLIGHT: usize = 16 << 20;
-/// Files up to this size are copied in batches. A larger one would fill a Kafka record alone.
+/// Files up to this size are created with their content. A larger one would fill a Kafka record alone.
 const SMALL_BYTES: u64 = 64 << 10;
-/// A batch must fit one message of a relay.
-const BATCH_BYTES: u64 = 512 << 10;
 
 /// One pass that copies a folder into its share.
 pub struct Fill<'a> {
     from: Tree,
-    mark: Mark,
+    source: &'a Inventory,
+    /// The source's entries, by their directory.
+    children: HashMap<Ino, Vec<Item<'a>>>,
     to: &'a Tree,
     pass: CopyPass,
     budget: Semaphore,
+    /// The copy of each source that has several names.
+    linked: HashMap<Ino, OnceCell<Ino>>,
+    /// The copies that this pass has made of directories, by their source.
+    new_dirs: RefCell<HashMap<Ino, Attr>>,
 }
 
 impl<'a> Fill<'a> {
-    pub fn new(home: &Tree, mark: Mark, to: &'a Tree, pass: CopyPass) -> Fill<'a> {
-        Fill { from: home.at(mark), mark, to, pass, budget: Semaphore::new(BYTES_IN_FLIGHT) }
+    /// `source` is the folder at `mark`.
+    pub fn new(home: &Tree, mark: Mark, source: &'a Inventory, to: &'a Tree, pass: CopyPass) -> Fill<'a> {
+        let mut children = HashMap::<_, Vec<_>>::new();
+        source.items().for_each(|item| children.entry(item.dir).or_default().push(item));
+        let linked = source.items().filter(|item| item.attr.kind != FileKind::Dir && item.attr.nlink > 1);
+        Fill {
+            from: home.at(mark),
+            source,
+            children,
+            to,
+            pass,
+            budget: Semaphore::new(BYTES_IN_FLIGHT),
+            linked: linked.map(|item| (item.attr.ino, OnceCell::new())).collect(),
+            new_dirs: RefCell::default(),
+        }
     }
 
-    pub async fn run(&self, source: &Inventory, reporter: &dyn Reporter) -> Result<()> {
-        let present = Inventory::read(self.to, self.to.root, reporter).await?;
-        let wanted: HashMap<&Path, &Node> = source.nodes().map(|node| (&*node.path, node)).collect();
+    pub async fn run(&self, reporter: &dyn Reporter) -> Result<()> {
+        let path = &self.source.path;
+        let root = self.to.resolve(OsStr::new("/")).await?;
+        self.remove_outdated(root.clone(), reporter).await?;
 
-        // `copies` maps source inodes to their copies, and `changed` holds copied directories whose times have moved.
-        let mut copies = BTreeMap::from([(source.top.ino, present.top.clone())]);
-        let (mut kept, mut changed) = (BTreeSet::new(), BTreeSet::new());
-        for copy in present.nodes() {
-            if let Some(Node { dir, attr, .. }) = wanted.get(&*copy.path)
-                && copies.contains_key(dir)
-                && is_reusable(&copy.attr, attr)
-            {
-                if copy.is_dir() || attr.nlink > 1 {
-                    copies.insert(attr.ino, copy.attr.clone());
+        let node = |tree: &Tree, attr| Node::from(Entry { tree: tree.clone(), path: path.into(), attr });
+        let sources = vec![Source::named(node(&self.from, self.source.top.clone()), path, 0)];
+        let top = Top { path: path.clone(), dir: None, target: Some(node(self.to, root)), sources, origin: 0 };
+        let failures = Failures::new(&Silent);
+        let policy = Policy { existing: Existing::Refuse, preserves: true, ..Policy::default() };
+        let job = Job::new(policy, reporter, &failures);
+        let (steps, disk) = tokio::join!(Box::pin(job.plan(vec![top], self)), space::Disk::measure(&self.from.session));
+        let steps = steps?;
+        let missing = steps.iter().filter(|step| step.writes()).filter_map(|step| step.source);
+        disk?.check(missing.map(|source| source.bytes).sum())?;
+        Box::pin(job.run(&steps, self, self)).await?;
+        failures.finish()
+    }
+
+    /// Removes what earlier passes have copied and this one cannot keep. It goes first, which frees its quota.
+    async fn remove_outdated(&self, root: Attr, reporter: &dyn Reporter) -> Result<()> {
+        let top = &self.source.path;
+        let wanted = HashMap::<_, _>::from_iter(self.source.items().map(|item| (item.path, item)));
+        let kept_dirs = RefCell::new(HashSet::from([self.source.top.ino]));
+        let select = |Extra { path, node, .. }: Extra<'_>| {
+            let source = path.strip_prefix(top).ok().and_then(|below| wanted.get(below));
+            let is_kept = |it: &&Item<'_>| kept_dirs.borrow().contains(&it.dir) && is_reusable(attr_of(node), it.attr);
+            match source.filter(is_kept) {
+                None => Fate::Delete,
+                Some(source) if source.attr.kind != FileKind::Dir => Fate::Spare,
+                Some(source) => {
+                    kept_dirs.borrow_mut().insert(source.attr.ino);
+                    Fate::Search
                 }
-                kept.insert(&copy.path);
-            } else {
-                changed.insert(copy.dir);
             }
-        }
-        present.remove(self.to, Some(Relocate::Copy(self.pass)), reporter, |copy| !kept.contains(&copy.path)).await?;
-
-        let is_missing = |node: &&Node| !kept.contains(&node.path);
-        let missing = || source.nodes().filter(is_missing);
-        let bytes = missing().map(|node| node.attr.allocated / u64::from(node.attr.nlink.max(1))).sum();
-        space::check_disk(&self.from.session, bytes).await?;
-        let bar = reporter.progress(Work::Transfer { files: missing().count(), bytes });
-        for level in &source.levels {
-            let mut first_names = BTreeSet::new();
-            let is_new = |node: &&Node| !copies.contains_key(&node.attr.ino) && first_names.insert(node.attr.ino);
-            let (new, links): (Vec<&Node>, Vec<&Node>) = level.iter().filter(is_missing).partition(is_new);
-            let (small, mut others): (Vec<&Node>, Vec<&Node>) = new.into_iter().partition(|node| is_small(&node.attr));
-            let copied = stream::iter(batches(&small)).map(|batch| self.copy_small(batch, &copies, &bar));
-            others.extend(copied.buffer_unordered(BATCHES_IN_FLIGHT).try_concat().await?);
-            let created = pipeline(others.iter().map(|node| self.create(node, copies[&node.dir].ino, &bar))).await?;
-            copies.extend(created);
-            let link = |node: &Node| Upload::Link {
-                ino: copies[&node.attr.ino].ino,
-                dir: copies[&node.dir].ino,
-                name: node.name.clone(),
-            };
-            pipeline(links.into_iter().map(|node| self.change(link(node)))).await?;
-        }
-        changed.extend(missing().map(|node| copies[&node.dir].ino));
-
-        let dirs = source.nodes().filter(|node| node.is_dir()).map(|node| &node.attr).chain([&source.top]);
-        let outdated = dirs.map(|dir| (dir, &copies[&dir.ino])).filter(|(dir, copy)| {
-            changed.contains(&copy.ino) || !is_current(copy, dir) || (copy.mode, copy.uid) != (dir.mode, dir.uid)
-        });
-        pipeline(outdated.map(|(dir, copy)| self.finish(dir, copy))).await.map(drop)
-    }
-
-    /// Copies each file with one read and one create. Returns the files that need more requests.
-    async fn copy_small<'n>(
-        &self,
-        batch: &[&'n Node],
-        copies: &BTreeMap<Ino, Attr>,
-        bar: &ProgressBar,
-    ) -> Result<Vec<&'n Node>> {
-        let contents =
-            self.from.session.read_small(self.mark, batch.iter().map(|node| node.attr.ino).collect()).await?;
-        let (mut files, mut rest) = (Vec::new(), Vec::new());
-        for (&node, content) in batch.iter().zip(contents) {
-            match content {
-                Some(plain) => files.push(SmallFile {
-                    dir: copies[&node.dir].ino,
-                    name: node.name.clone(),
-                    new: new_inode(&node.attr),
-                    atime: stamped_atime(&node.attr),
-                    mtime: node.attr.mtime,
-                    plain,
-                }),
-                None => rest.push(node),
-            }
-        }
-        let bytes = files.iter().map(|file| file.plain.len() as u64).sum();
-        self.to.session.create_small(self.pass, files).await?;
-        bar.inc(bytes);
-        Ok(rest)
-    }
-
-    /// Copies one entry, and returns the source inode and its copy. A directory gets its final attributes later.
-    async fn create(&self, node: &Node, dir: Ino, bar: &ProgressBar) -> Result<(Ino, Attr)> {
-        let Attr { ino, kind, allocated, .. } = node.attr;
-        let target = match kind {
-            FileKind::Symlink => {
-                Some(self.to.session.encrypt(ValuePurpose::SymlinkTarget, self.from.readlink(ino).await?).await?)
-            }
-            _ => None,
         };
-        let new = NewInode { target, ..new_inode(&node.attr) };
-        let copy = self.change(Upload::Create { dir, name: node.name.clone(), new }).await?;
-        let mut next = (kind == FileKind::File && allocated > 0).then_some(0);
+        let outdated = Inventory::select(self.to, top, root, &select, reporter).await?;
+        outdated.remove(Some(Relocate::Copy(self.pass)), reporter).await
+    }
+
+    /// Copies a file with one read and one create.
+    async fn copy_small(&self, step: &Step) -> Result<()> {
+        let source = attr_of(&step.input().node);
+        let mut plain = vec![0; source.size as usize];
+        let fill = |offset: u64, block: &[u8]| {
+            let part = plain.get_mut(offset as usize..).and_then(|rest| rest.get_mut(..block.len()));
+            part.ok_or_else(SessionError::wrong_reply)?.copy_from_slice(block);
+            Ok(())
+        };
+        self.from.read_file(step.path.as_os_str(), source, fill).await?;
+        let (dir, name) = slot(step)?;
+        let atime = stamped_atime(source);
+        let file = SmallFile { dir, name, new: new_inode(source), atime, mtime: source.mtime, plain: plain.into() };
+        Ok(self.to.session.create_small(self.pass, file).await?)
+    }
+
+    /// Copies anything but a directory.
+    async fn copy_inode(&self, step: &Step, bar: &ProgressBar) -> Result<Ino> {
+        let source = attr_of(&step.input().node);
+        let copy = self.create(step).await?;
+        let mut next = (source.kind == FileKind::File && source.allocated > 0).then_some(0);
         while let Some(from) = next {
-            let page = self.from.extents(node.path.as_os_str(), ino, from).await?;
+            let page = self.from.extents(step.path.as_os_str(), source.ino, from).await?;
             next = page.next;
             self.from.copy_page(page, (&self.to.session, copy.ino), Some(&self.budget), bar).await?;
         }
-        if !node.is_dir() {
-            self.finish(&node.attr, &copy).await?;
-        }
-        Ok((ino, copy))
+        self.finish(step, &copy).await?;
+        Ok(copy.ino)
     }
 
-    async fn finish(&self, source: &Attr, copy: &Attr) -> Result<()> {
+    async fn create(&self, step: &Step) -> Result<Attr> {
+        let source = attr_of(&step.input().node);
+        let mut new = new_inode(source);
+        if source.kind == FileKind::Symlink {
+            let target = self.from.readlink(source.ino).await?;
+            new.target = Some(self.to.session.encrypt(ValuePurpose::SymlinkTarget, target).await?);
+        }
+        let (dir, name) = slot(step)?;
+        self.change(Upload::Create { dir, name, new }).await
+    }
+
+    async fn finish(&self, step: &Step, copy: &Attr) -> Result<()> {
+        let source = attr_of(&step.input().node);
         let source = &Attr { atime: stamped_atime(source), ..source.clone() };
-        for change in self.from.attribute_changes(OsStr::new("(attributes)"), source, (self.to, copy), true).await? {
+        for change in self.from.attribute_changes(step.path.as_os_str(), source, (self.to, copy), true).await? {
             self.change(change).await?;
         }
         Ok(())
@@ -157,21 +154,90 @@ impl<'a> Fill<'a> {
     }
 }
 
+impl Selection for Fill<'_> {
+    async fn sources(&self, dir: &Source, _: &Path) -> Result<Vec<(OsString, Option<Source>)>> {
+        let source = |item: &Item<'_>| {
+            let name = item.path.file_name().unwrap_or_default();
+            (name.to_owned(), Some(dir.child(name, item.node.clone())))
+        };
+        Ok(self.children.get(&attr_of(&dir.node).ino).into_iter().flatten().map(source).collect())
+    }
+
+    /// The names of a file divide its bytes among them.
+    fn facts(&self, source: &Source) -> Result<Facts> {
+        let Attr { allocated, nlink, .. } = *attr_of(&source.node);
+        Ok(Facts { bytes: allocated / u64::from(nlink.max(1)), ..source.node.facts() })
+    }
+
+    fn fate(&self, _: Extra<'_>) -> Fate {
+        Fate::Spare
+    }
+
+    async fn is_equal(&self, source: &Source, _: &Path, target: &Node) -> Result<bool> {
+        let (source, copy) = (attr_of(&source.node), attr_of(target));
+        let is_equal = is_reusable(copy, source);
+        if is_equal && let Some(linked) = self.linked.get(&source.ino) {
+            linked.get_or_init(async || copy.ino).await;
+        }
+        Ok(is_equal)
+    }
+
+    fn is_outdated(&self, source: &Node, target: &Node) -> bool {
+        let (source, copy) = (attr_of(source), attr_of(target));
+        // The root's attributes are from before the removals.
+        copy.ino == self.to.root || !is_current(copy, source) || (copy.mode, copy.uid) != (source.mode, source.uid)
+    }
+}
+
+impl Carrier for Fill<'_> {
+    async fn create_dir(&self, step: &Step, _: u32) -> Result<Place> {
+        let copy = self.create(step).await?;
+        let place = Place::Remote(self.to.clone(), copy.ino);
+        self.new_dirs.borrow_mut().insert(attr_of(&step.input().node).ino, copy);
+        Ok(place)
+    }
+
+    async fn copy(&self, step: &Step, bar: &ProgressBar) -> Result<Copied> {
+        let source = attr_of(&step.input().node);
+        if is_small(source) {
+            self.copy_small(step).await?;
+            bar.inc(source.size);
+        } else if let Some(linked) = self.linked.get(&source.ino) {
+            let mut is_first = false;
+            let copy = || {
+                is_first = true;
+                Box::pin(self.copy_inode(step, bar))
+            };
+            let ino = *linked.get_or_try_init(copy).await?;
+            if !is_first {
+                let (dir, name) = slot(step)?;
+                self.change(Upload::Link { ino, dir, name }).await?;
+            }
+        } else {
+            Box::pin(self.copy_inode(step, bar)).await?;
+        }
+        Ok(Copied::Bytes(source.size))
+    }
+
+    async fn adjust(&self, step: &Step, _: Attributes) -> Result<()> {
+        let created = self.new_dirs.borrow_mut().remove(&attr_of(&step.input().node).ino);
+        let copy = created.as_ref().or(step.ends.target.as_ref().map(attr_of));
+        self.finish(step, copy.expect("the directory is new or was listed")).await
+    }
+}
+
+fn attr_of(node: &Node) -> &Attr {
+    &node.entry().expect("both sides are remote").attr
+}
+
+fn slot(step: &Step) -> Result<(Ino, Name)> {
+    let (_, dir, name) = step.dir().context("the share's root cannot be replaced")?.slot(&step.path)?;
+    Ok((dir, name))
+}
+
 fn is_small(attr: &Attr) -> bool {
     let is_plain = attr.kind == FileKind::File && attr.nlink == 1 && !attr.has_xattrs && attr.rights.is_none();
     is_plain && attr.size <= SMALL_BYTES && attr.allocated == attr.size
-}
-
-fn batches<'a, 'n>(files: &'a [&'n Node]) -> impl Iterator<Item = &'a [&'n Node]> {
-    let (mut count, mut bytes) = (0, 0);
-    files.split_inclusive(move |node| {
-        (count, bytes) = (count + 1, bytes + node.attr.size);
-        let is_full = count == BATCH_FILES || bytes >= BATCH_BYTES;
-        if is_full {
-            (count, bytes) = (0, 0);
-        }
-        is_full
-    })
 }
 
 fn new_inode(&Attr { ino, kind, mode, uid, gid, rdev, .. }: &Attr) -> NewInode {

@@ -1,95 +1,87 @@
-//! A listing of a whole remote directory tree.
+//! A whole remote directory tree, as the plan of a job that would empty it.
 
-use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT};
-use crate::remote::{RemoteError, Tree, Visited, walk};
-use crate::report::{Reporter, Work};
-use anyhow::Result;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use proto::message::{Attr, Delete, FileKind, Listed, Op, PerResource, Relocate, View};
-use proto::{Ino, Name};
+use crate::job::plan::{Extras, Policy};
+use crate::job::{Extra, Fate, Job, Node, Removal, Step, Top};
+use crate::remote::{Entry, Tree};
+use crate::report::{Failures, Reporter, Silent};
+use anyhow::{Result, bail};
+use kfs_base::escape::shown;
+use proto::Ino;
+use proto::message::{Attr, PerResource, Relocate};
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub struct Inventory {
     pub top: Attr,
-    /// The entries below the top, by depth.
-    pub levels: Vec<Vec<Node>>,
+    pub path: PathBuf,
+    steps: Vec<Step>,
 }
 
-pub struct Node {
+/// An entry below the top.
+#[derive(Clone, Copy)]
+pub struct Item<'a> {
     /// Relative to the top.
-    pub path: PathBuf,
+    pub path: &'a Path,
     pub dir: Ino,
-    pub name: Name,
-    pub attr: Attr,
+    pub attr: &'a Attr,
+    pub node: &'a Node,
 }
 
 impl Inventory {
-    pub async fn read(tree: &Tree, top: Ino, reporter: &dyn Reporter) -> Result<Inventory, RemoteError> {
-        let bar = reporter.progress(Work::Entries("listing"));
-        let list = |(above, dir): (PathBuf, Ino)| async move {
-            let mut nodes = Vec::new();
-            let add = |Listed { name, attr, .. }: Listed| {
-                nodes.push(Node { path: above.join(OsStr::from_bytes(name.as_bytes())), dir, name, attr });
-            };
-            tree.scan(dir, add).await?;
-            let children =
-                nodes.iter().filter(|node| node.is_dir()).map(|node| (node.path.clone(), node.attr.ino)).collect();
-            Ok(Visited { output: Some((above.iter().count(), nodes)), children })
-        };
-        let mut levels = Vec::new();
-        let add = |(depth, nodes): (usize, Vec<Node>)| {
-            levels.resize_with(levels.len().max(depth + 1), Vec::new);
-            levels[depth].extend(nodes);
-            Ok(())
-        };
-        let attr = tree.entry(OsStr::new("."), Op::View(View::Getattr { ino: top }));
-        let ((), top) = tokio::try_join!(walk(vec![(PathBuf::new(), top)], &bar, list, add), attr)?;
-        Ok(Inventory { top, levels })
+    /// Lists the directory `top`. `path` names it in messages.
+    pub async fn read(tree: &Tree, path: &Path, top: Attr, reporter: &dyn Reporter) -> Result<Inventory> {
+        let inventory = Inventory::select(tree, path, top, &|_| Fate::Delete, reporter).await?;
+        // Only a shared folder is spared here.
+        if let Some(step) = inventory.steps.iter().find(|step| step.target.is_none()) {
+            bail!(nested(&step.path));
+        }
+        Ok(inventory)
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
-        self.levels.iter().flatten()
+    /// Lists the part of the directory that `select` does not spare.
+    pub async fn select(
+        tree: &Tree,
+        path: &Path,
+        top: Attr,
+        select: &dyn Fn(Extra<'_>) -> Fate,
+        reporter: &dyn Reporter,
+    ) -> Result<Inventory> {
+        let root = Entry { tree: tree.clone(), path: path.into(), attr: top.clone() };
+        let root = Top { path: path.into(), dir: None, target: Some(root.into()), sources: Vec::new(), origin: 0 };
+        let removal = Removal { select: Some(select), ..Removal::default() };
+        let failures = Failures::new(&Silent);
+        let steps = Box::pin(Job::new(policy(), reporter, &failures).plan(vec![root], &removal)).await?;
+        failures.finish()?;
+        Ok(Inventory { top, path: path.into(), steps })
+    }
+
+    pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
+        self.steps.iter().filter_map(|step| {
+            let node = step.ends.target.as_ref()?;
+            let path = step.path.strip_prefix(&self.path).ok()?;
+            Some(Item { path, dir: step.dir()?.ino()?, attr: &node.entry()?.attr, node })
+        })
     }
 
     /// The tree's quota usage.
     pub fn usage(&self) -> PerResource<u64> {
-        let sizes: BTreeMap<Ino, u64> = self.nodes().map(|node| (node.attr.ino, node.attr.allocated)).collect();
+        let sizes: BTreeMap<Ino, u64> = self.items().map(|item| (item.attr.ino, item.attr.allocated)).collect();
         PerResource { bytes: sizes.values().sum(), inodes: sizes.len() as u64 }
     }
 
-    /// Removes the selected entries, deepest first.
-    pub async fn remove(
-        &self,
-        tree: &Tree,
-        guard: Option<Relocate>,
-        reporter: &dyn Reporter,
-        is_selected: impl Fn(&Node) -> bool,
-    ) -> Result<()> {
-        let bar = reporter.progress(Work::Entries("removing"));
-        bar.set_length(self.nodes().filter(|node| is_selected(node)).count() as u64);
-        for level in self.levels.iter().rev() {
-            let names = level.iter().filter(|node| is_selected(node)).map(Node::removal);
-            let remove = async |batch: Vec<Delete>| {
-                let count = batch.len() as u64;
-                tree.session.remove_all(guard.clone(), batch).await.map(|()| bar.inc(count))
-            };
-            let batches = stream::iter(names).chunks(BATCH_FILES).map(&remove);
-            batches.buffer_unordered(BATCHES_IN_FLIGHT).try_collect::<()>().await?;
-        }
-        Ok(())
+    /// Removes the entries, and leaves the top.
+    pub async fn remove(&self, guard: Option<Relocate>, reporter: &dyn Reporter) -> Result<()> {
+        let failures = Failures::new(&Silent);
+        Box::pin(Job::new(policy(), reporter, &failures).remove_guarded(&self.steps, guard.as_ref())).await?;
+        failures.finish()
     }
 }
 
-impl Node {
-    pub fn is_dir(&self) -> bool {
-        self.attr.kind == FileKind::Dir
-    }
+/// The error for a link to a share in a folder that is to be shared.
+pub fn nested(link: &Path) -> String {
+    format!("{} is shared, and shares cannot be nested; move it out first", shown(link))
+}
 
-    fn removal(&self) -> Delete {
-        let (dir, name) = (self.dir, self.name.clone());
-        if self.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } }
-    }
+fn policy() -> Policy {
+    Policy { extras: Extras::DeleteFirst, skips_folders: true, ..Policy::default() }
 }

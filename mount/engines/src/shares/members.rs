@@ -37,7 +37,7 @@ pub async fn grant(
     grant: &Grant,
     reporter: &dyn Reporter,
 ) -> Result<(ShareInfo, Vec<UserKey>)> {
-    let (Grant { role, name, .. }, session) = (grant, &home.session);
+    let name = &grant.name;
     let shares = home.shares().await?;
     let (checked, existing, is_below_marker) = tokio::join!(
         checked_keys(home, grant, &shares),
@@ -80,7 +80,8 @@ pub async fn grant(
                 (share.clone(), None)
             }
             None => {
-                let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
+                let (share, original) =
+                    Box::pin(relocate::into_share(home, path, name.clone(), &shares, reporter)).await?;
                 (share, Some(original))
             }
         },
@@ -93,21 +94,30 @@ pub async fn grant(
     if is_marked {
         reporter.notice(git_marker::notice(path));
     }
+    let remove = async {
+        match original {
+            Some(original) => relocate::discard(home, &share, &original, reporter).await,
+            None => relocate::remove_original(home, &share, reporter).await,
+        }
+    };
+    let (admitted, removed) = tokio::join!(admit(home, &share, grant, &keys), Box::pin(remove));
+    admitted?;
+    removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
+    Ok((share, keys))
+}
+
+async fn admit(home: &Tree, share: &ShareInfo, grant: &Grant, keys: &[UserKey]) -> Result<()> {
+    let session = &home.session;
     if let Some(limit) = &grant.limit {
         session.sharing(ShareCall::Amend(share.namespace, limit.clone())).await?;
     }
-    for key in &keys {
-        session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
+    for key in keys {
+        session.sharing(ShareCall::Grant(share.namespace, key.clone(), grant.role)).await?;
     }
     if !share.suspended.is_empty() {
         session.sharing(ShareCall::Amend(share.namespace, ShareChange::Confirm(grant.members.clone()))).await?;
     }
-    let removed = match original {
-        Some(original) => relocate::discard(home, &share, &original, reporter).await,
-        None => relocate::remove_original(home, &share, reporter).await,
-    };
-    removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
-    Ok((share, keys))
+    Ok(())
 }
 
 pub async fn amend(home: &Tree, path: &OsStr, change: ShareChange) -> Result<ShareInfo> {

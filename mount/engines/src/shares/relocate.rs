@@ -8,8 +8,8 @@ mod adopt;
 pub use adopt::{adopt, finish_adoption};
 
 use super::fill::Fill;
-use super::inventory::{Inventory, Node};
-use super::space::{self, HistoryCost};
+use super::inventory::{Inventory, Item, nested};
+use super::space::{Disk, HistoryCost};
 use super::{privacy, writers};
 use crate::remote::place::{is_link_target, lookup, path_of};
 use crate::remote::session::{SessionError, ShareCall};
@@ -26,6 +26,7 @@ use proto::message::{
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -58,7 +59,8 @@ pub async fn into_share(
     reporter: &dyn Reporter,
 ) -> Result<(ShareInfo, Inventory)> {
     let entry = names(path)?.pop().context("the root cannot be shared; share a folder in it")?;
-    let dir = home.resolve(path).await?;
+    let (dir, mark) = tokio::join!(home.resolve(path), home.session.mark_now());
+    let dir = dir?;
     ensure!(dir.kind == FileKind::Dir, "{} is not a folder; put it into a folder and share that", shown(path));
     let owned = || shares.iter().filter(|share| share.role == Some(Role::Owner) && share.transferred_to.is_none());
     let unfinished = owned().find(|share| share.origin == dir.ino);
@@ -73,11 +75,8 @@ pub async fn into_share(
             path_of(share)
         );
     }
-    let mut folder = Folder::read(home, Path::new(path), dir.ino, home.session.mark_now().await?, reporter).await?;
-    if unfinished.is_none() {
-        folder.check_quota().await?;
-    }
-    folder.preflight(unfinished.is_some(), reporter).await.with_context(|| format!("cannot share {}", shown(path)))?;
+    let mut folder = Folder::read(home, Path::new(path), &dir, mark?, reporter).await?;
+    folder.preflight(unfinished.is_some(), reporter).await?;
     let share = home.session.create_share(name, dir.ino).await?;
     let (size, shared) = (BinaryBytes(folder.inventory.usage().bytes), path_of(&share));
     reporter.notice(format!("copying {} ({size}) to {shared}, without its earlier versions", shown(path)));
@@ -97,8 +96,8 @@ pub async fn into_share(
                     folder.inventory.top.mode
                 ));
             }
-            if let Some(node) = folder.inventory.nodes().find(|node| node.attr.mode & 0o044 == 0) {
-                let private = shown(folder.path.join(&node.path));
+            if let Some(item) = folder.inventory.items().find(|item| item.attr.mode & 0o044 == 0) {
+                let private = shown(folder.path.join(item.path));
                 reporter
                     .notice(format!("members can read everything in the share whatever its mode, including {private}"));
             }
@@ -129,22 +128,23 @@ pub async fn into_share(
 
 /// Removes the tree that a committed share has replaced, if it still exists.
 pub async fn remove_original(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
-    if parent_of_origin(home, share).await?.is_none() {
-        return Ok(());
-    }
-    let original = Inventory::read(home, share.origin, reporter).await?;
+    let Some(origin) = origin_of(home, share).await?.filter(|origin| origin.parent.is_some()) else { return Ok(()) };
+    let name = moved_name(share.namespace);
+    let original = Inventory::read(home, OsStr::from_bytes(name.as_bytes()).as_ref(), origin, reporter).await?;
     // History may have grown since the command was interrupted.
-    HistoryCost::measure(&home.session, &original).await?.check(home).await?;
+    let usage = home.session.manage(HistoryRequest::Usage).await?;
+    HistoryCost::measure(&home.session, &usage, &original).await?.check(home).await?;
     discard(home, share, &original, reporter).await
 }
 
 /// [`remove_original`] for a tree that has just been listed and checked.
 pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, reporter: &dyn Reporter) -> Result<()> {
-    let Some(dir) = parent_of_origin(home, share).await? else { return Ok(()) };
-    reporter.notice("removing the original files".to_owned());
     // Set a mark, to separate these removals from those that the user made before sharing.
-    home.session.find_mark(When::Now).await?;
-    original.remove(home, Some(Relocate::Discard), reporter, |_| true).await?;
+    let (origin, mark) = tokio::join!(origin_of(home, share), home.session.find_mark(When::Now));
+    let Some(dir) = origin?.and_then(|origin| origin.parent) else { return Ok(()) };
+    mark?;
+    reporter.notice("removing the original files".to_owned());
+    original.remove(Some(Relocate::Discard), reporter).await?;
     home.session.request(Op::Delete(Delete::Rmdir { dir, name: moved_name(share.namespace) }), None).await?;
     Ok(home.session.request(Op::Session(SessionOp::Sync), None).await.map(drop)?)
 }
@@ -163,8 +163,8 @@ pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> 
         path_of(share)
     );
     let copy = home.in_share(share.namespace, 0).await?;
-    Inventory::read(&copy, copy.root, reporter).await?.remove(&copy, guard, reporter, |_| true).await?;
-    if let Some(dir) = parent_of_origin(home, share).await? {
+    read_share(&copy, share, reporter).await?.remove(guard, reporter).await?;
+    if let Some(dir) = origin_of(home, share).await?.and_then(|origin| origin.parent) {
         remove_spare_link(home, dir, share).await?;
     }
     home.close_shares().await;
@@ -173,15 +173,29 @@ pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> 
 
 impl<'a> Folder<'a> {
     /// Lists the folder at `mark`. Fails if it cannot become a share.
-    async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark, reporter: &dyn Reporter) -> Result<Folder<'a>> {
+    async fn read(
+        home: &'a Tree,
+        path: &'a Path,
+        dir: &Attr,
+        mark: Mark,
+        reporter: &dyn Reporter,
+    ) -> Result<Folder<'a>> {
         let tree = home.at(mark);
-        let mut inventory = Inventory::read(&tree, dir, reporter).await?;
-        let is_narrowed = privacy::inherit(&tree, path.as_os_str(), &mut inventory.top).await?;
+        let read_top = async {
+            let mut top = tree.entry(path.as_os_str(), Op::View(View::Getattr { ino: dir.ino })).await?;
+            let is_narrowed = privacy::inherit(&tree, path.as_os_str(), &mut top).await?;
+            anyhow::Ok((top, is_narrowed))
+        };
+        let listing = Inventory::read(&tree, path, dir.clone(), reporter);
+        let (top, inventory, usage) = tokio::join!(read_top, listing, home.session.manage(HistoryRequest::Usage));
+        let (top, is_narrowed) = top?;
+        let mut inventory = inventory?;
+        inventory.top = top;
         let mut link_counts = BTreeMap::<Ino, u32>::new();
-        let parentless = || inventory.nodes().filter(|node| node.attr.parent.is_none());
+        let parentless = || inventory.items().filter(|node| node.attr.parent.is_none());
         parentless().for_each(|node| *link_counts.entry(node.attr.ino).or_default() += 1);
         if let Some(node) = parentless().find(|node| link_counts[&node.attr.ino] < node.attr.nlink) {
-            bail!("{} has a hard link outside the folder; replace it with a copy first", shown(path.join(&node.path)));
+            bail!("{} has a hard link outside the folder; replace it with a copy first", shown(path.join(node.path)));
         }
         ensure!(
             link_counts.len() <= Relocate::MAX_LINKED,
@@ -189,19 +203,15 @@ impl<'a> Folder<'a> {
             shown(path),
             Relocate::MAX_LINKED
         );
-        let check_symlink = async |node: &Node| {
-            let (target, link) = (tree.readlink(node.attr.ino).await?, path.join(&node.path));
-            ensure!(
-                !is_link_target(&target),
-                "{} is shared, and shares cannot be nested; move it out first",
-                shown(link)
-            );
+        let check_symlink = async |node: Item<'_>| {
+            let (target, link) = (tree.readlink(node.attr.ino).await?, path.join(node.path));
+            ensure!(!is_link_target(&target), nested(&link));
             let steps_up = target.split(|byte| *byte == b'/').take_while(|part| *part == b"..").count();
             Ok((steps_up >= node.path.iter().count()).then_some(link))
         };
-        let symlinks = inventory.nodes().filter(|node| node.attr.kind == FileKind::Symlink);
+        let symlinks = inventory.items().filter(|node| node.attr.kind == FileKind::Symlink);
         let outward_links = pipeline(symlinks.map(&check_symlink)).await?.into_iter().flatten().collect();
-        let cost = HistoryCost::measure(&home.session, &inventory).await?;
+        let cost = HistoryCost::measure(&home.session, &usage?, &inventory).await?;
         Ok(Folder {
             home,
             path,
@@ -240,24 +250,34 @@ impl<'a> Folder<'a> {
     /// Refuses a move that would do harm, before anything is copied.
     async fn preflight(&self, is_resumed: bool, reporter: &dyn Reporter) -> Result<()> {
         let session = &self.home.session;
-        if !is_resumed {
-            space::check_disk(session, self.inventory.usage().bytes).await?;
-        }
-        self.cost.check(self.home).await?;
-        writers::wait(session, self.path, &self.inventory, reporter).await
+        let context = || format!("cannot share {}", shown(self.path));
+        let check_space = async {
+            let (quota, disk, history) =
+                tokio::join!(self.check_quota(), Disk::measure(session), self.cost.check(self.home));
+            if !is_resumed {
+                quota?;
+                disk?.check(self.inventory.usage().bytes).with_context(context)?;
+            }
+            history.with_context(context)
+        };
+        let wait = async { writers::wait(session, &self.inventory, reporter).await.with_context(context) };
+        tokio::try_join!(check_space, wait).map(drop)
     }
 
     /// Brings the copy up to date and commits it. `entry` is the folder's name in its parent.
     async fn pass(&mut self, share: &ShareInfo, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
         let (home, guarded) = (self.home, self.linked.clone());
-        let pass = begin(home, share.origin, share, guarded.iter().copied().collect()).await?;
-        let mark = home.session.mark_now().await?;
+        let start = async {
+            let pass = begin(home, share.origin, share, guarded.iter().copied().collect()).await?;
+            anyhow::Ok((pass, home.session.mark_now().await?))
+        };
+        let (started, copy) = tokio::join!(start, Box::pin(home.in_share(share.namespace, 0)));
+        let (pass, mark) = started?;
         if mark != self.mark {
-            *self = Folder::read(home, self.path, share.origin, mark, reporter).await?;
+            *self = Folder::read(home, self.path, &self.inventory.top, mark, reporter).await?;
         }
         ensure!(self.linked.is_subset(&guarded), SessionError::Refused(Refusal::Conflict));
-        Fill::new(home, mark, &home.in_share(share.namespace, 0).await?, pass).run(&self.inventory, reporter).await?;
-        self.cost.check(home).await?;
+        Fill::new(home, mark, &self.inventory, &copy?, pass).run(reporter).await?;
         self.commit(share, pass, entry, reporter).await
     }
 
@@ -265,8 +285,15 @@ impl<'a> Folder<'a> {
         let (session, from) = (&self.home.session, moved_name(share.namespace));
         let Some(dir) = self.inventory.top.parent else { bail!(SessionError::wrong_reply()) };
         let copy = self.home.in_share(share.namespace, 0).await?.session;
-        let copied = copy.mark_now().await?;
-        remove_spare_link(self.home, dir, share).await?;
+        // The guarded create below proves that this mark precedes any commit.
+        let (history, copied, removed) = tokio::join!(
+            self.cost.check(self.home),
+            copy.find_mark(When::Now),
+            remove_spare_link(self.home, dir, share)
+        );
+        history?;
+        removed?;
+        let copied = copied?.ok_or_else(SessionError::wrong_reply)?;
         let new = new_link(self.home, share, &self.inventory.top).await?;
         let create = Upload::Create { dir, name: from.clone(), new };
         let link: Attr = session.ask(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
@@ -277,7 +304,7 @@ impl<'a> Folder<'a> {
         // What earlier passes copied is not the share's history.
         copy.manage(HistoryRequest::Purge { before: Some(copied) }).await?;
         // Last, so that programs have the least time to open another file.
-        if let Err(error) = writers::wait(session, self.path, &self.inventory, reporter).await {
+        if let Err(error) = writers::wait(session, &self.inventory, reporter).await {
             remove_spare_link(self.home, dir, share).await?;
             return Err(error);
         }
@@ -301,13 +328,18 @@ async fn begin(home: &Tree, dir: Ino, share: &ShareInfo, linked: Vec<Ino>) -> Re
     Ok(pass)
 }
 
-async fn parent_of_origin(home: &Tree, share: &ShareInfo) -> Result<Option<Ino>, RemoteError> {
+async fn read_share(copy: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<Inventory> {
+    Inventory::read(copy, path_of(share).as_ref(), copy.resolve(OsStr::new("/")).await?, reporter).await
+}
+
+/// The directory from which the share was made, if it still exists.
+async fn origin_of(home: &Tree, share: &ShareInfo) -> Result<Option<Attr>, RemoteError> {
     if share.origin.namespace() != home.root.namespace() {
         return Ok(None);
     }
     match home.entry(OsStr::new("(directory)"), Op::View(View::Getattr { ino: share.origin })).await {
         Err(RemoteError::NotFound { .. }) => Ok(None),
-        origin => Ok(origin?.parent),
+        origin => origin.map(Some),
     }
 }
 
@@ -321,6 +353,8 @@ async fn remove_spare_link(home: &Tree, dir: Ino, share: &ShareInfo) -> Result<(
 }
 
 fn refusal(error: &anyhow::Error) -> Option<Refusal> {
-    let SessionError::Refused(refusal) = error.downcast_ref()? else { return None };
-    Some(*refusal)
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(SessionError::Refused(refusal)), _) | (_, Some(RemoteError::Refused { refusal, .. })) => Some(*refusal),
+        _ => None,
+    }
 }

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::BinaryBytes;
 use proto::Ino;
-use proto::message::{HistoryRequest, Preflight, PreflightResponse, Role};
+use proto::message::{HistoryRequest, HistoryUsage, Preflight, PreflightResponse, Role};
 use std::collections::BTreeSet;
 
 /// The history row of a name, with some slack for further versions of its directory.
@@ -23,16 +23,22 @@ pub struct HistoryCost {
     bytes: Option<u64>,
 }
 
+/// The room on the server's disk.
+pub struct Disk {
+    spare_bytes: Option<u64>,
+}
+
 impl HistoryCost {
-    pub async fn measure(home: &Session, folder: &Inventory) -> Result<HistoryCost> {
-        if home.manage(HistoryRequest::Usage).await?.limit_bytes.is_none() {
+    pub async fn measure(home: &Session, usage: &HistoryUsage, folder: &Inventory) -> Result<HistoryCost> {
+        if usage.limit_bytes.is_none() {
             return Ok(HistoryCost { bytes: None });
         }
-        let inodes = BTreeSet::from_iter(folder.nodes().map(|node| node.attr.ino).chain([folder.top.ino]));
+        let inodes = BTreeSet::from_iter(folder.items().map(|item| item.attr.ino).chain([folder.top.ino]));
         let pages = stream::iter(inodes).chunks(Preflight::MAX_INODES).map(|inodes| measure_inodes(home, inodes));
         let pages: Vec<u64> = pages.buffer_unordered(LISTINGS_IN_FLIGHT).try_collect().await?;
         let content: u64 = pages.into_iter().sum();
-        let names: u64 = folder.nodes().map(|node| NAME_BYTES + node.name.as_bytes().len() as u64).sum();
+        let names = folder.items().filter_map(|item| item.path.file_name());
+        let names: u64 = names.map(|name| NAME_BYTES + name.len() as u64).sum();
         Ok(HistoryCost { bytes: Some(content + names + FIXED_BYTES) })
     }
 
@@ -61,12 +67,18 @@ impl HistoryCost {
     }
 }
 
-/// Fails if copying this much would leave the server's disk so low that it thins history.
-pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
-    let call = Preflight::Measure { inodes: Vec::new(), from: 0 };
-    if let PreflightResponse::Cost(cost) = home.preflight(call).await?
-        && let Some(spare) = cost.spare_disk_bytes
-    {
+impl Disk {
+    pub async fn measure(home: &Session) -> Result<Disk, SessionError> {
+        let spare_bytes = match home.preflight(Preflight::Measure { inodes: Vec::new(), from: 0 }).await? {
+            PreflightResponse::Cost(cost) => cost.spare_disk_bytes,
+            _ => None,
+        };
+        Ok(Disk { spare_bytes })
+    }
+
+    /// Fails if copying this much would leave the disk so low that the server thins history.
+    pub fn check(&self, bytes: u64) -> Result<()> {
+        let Some(spare) = self.spare_bytes else { return Ok(()) };
         ensure!(
             bytes <= spare,
             "the copy needs {}, but the server's disk has only {} left before history expires; ask your administrator \
@@ -74,8 +86,8 @@ pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
             BinaryBytes(bytes),
             BinaryBytes(spare)
         );
+        Ok(())
     }
-    Ok(())
 }
 
 /// The bytes that deleting these inodes would add to history.

@@ -8,7 +8,6 @@ use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Preflight, PreflightResponse};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -18,16 +17,16 @@ const MAX_NAMES: usize = 10;
 
 /// Waits until the folder's files are closed, or fails with their names. A file that is newer than the listing `folder`
 /// is not checked, because it makes the commit fail anyway.
-pub async fn wait(home: &Session, path: &Path, folder: &Inventory, reporter: &dyn Reporter) -> Result<()> {
+pub async fn wait(home: &Session, folder: &Inventory, reporter: &dyn Reporter) -> Result<()> {
     let mut deadline = None;
     loop {
         let open = open_files(home, folder.top.ino).await?;
         let files =
-            BTreeSet::from_iter(folder.nodes().filter(|node| open.contains(&node.attr.ino)).map(|node| &node.path));
+            BTreeSet::from_iter(folder.items().filter(|item| open.contains(&item.attr.ino)).map(|item| item.path));
         if files.is_empty() {
             return Ok(());
         }
-        let mut names = Vec::from_iter(files.iter().take(MAX_NAMES).map(|file| shown(path.join(file))));
+        let mut names = Vec::from_iter(files.iter().take(MAX_NAMES).map(|file| shown(folder.path.join(file))));
         names.extend((files.len() > MAX_NAMES).then(|| format!("and {} more", files.len() - MAX_NAMES)));
         let deadline = *deadline.get_or_insert_with(|| {
             reporter.notice(format!("waiting up to {} s for programs to close their files", TIMEOUT.as_secs()));

@@ -1,19 +1,35 @@
-//! Kills the first `kfs share` of a folder after each of its round trips.
+//! Counts the round trips of the first `kfs share` of a folder, and kills it after each.
 
-use super::cluster::{Cluster, ROUND_TRIP_MS, simulate};
+use super::cluster::{Cluster, ROUND_TRIP_MS, simulate, with_cluster};
 use super::link::{Gate, Link};
+use super::tree_commands::within;
 use super::users::{User, grant_to_bob, replace};
 use anyhow::Result;
 use kfs_engines::history::original;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::Silent;
 use kfs_engines::shares::{folder, members};
+use proto::message::{Op, Upload};
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const FOREVER_MS: i64 = 1 << 32;
+
+#[test]
+fn a_first_share_of_30_files_waits_only_for_dependent_steps() {
+    with_cluster(async |near, far, dir| {
+        for number in 0..30 {
+            let parent = format!("/t/a{}/b{}", number % 2, number / 2 % 3);
+            near.mkdir(parent.as_ref(), true, 0o755).await?;
+            replace(near, format!("{parent}/{number}").as_ref(), &[b'x'; 4000]).await?;
+        }
+        within(38, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
+        assert_eq!(near.open("/t/a1/b2/29".as_ref()).await?.attr.size, 4000);
+        Ok(())
+    });
+}
 
 #[test]
 fn a_first_share_that_is_killed_at_any_step_loses_nothing() {
@@ -33,6 +49,10 @@ async fn kill_and_repeat(dir: &Path, round_trips: i64) -> Result<bool> {
     alice.mkdir(OsStr::new("/t/sub"), true, 0o755).await?;
     replace(&alice, OsStr::new("/t/edited"), b"one").await?;
     replace(&alice, OsStr::new("/t/sub/kept"), b"kept").await?;
+    let ino = alice.resolve(OsStr::new("/t/sub/kept")).await?.ino;
+    let (parent, name) = alice.parent(OsStr::new("/t/link")).await?;
+    alice.call(path, Op::Upload(Upload::Link { ino, dir: parent, name })).await?;
+    let mtime = alice.resolve(OsStr::new("/t/sub")).await?.mtime;
 
     let link = Link::new(Arc::clone(&cluster.log), Gate::default(), ROUND_TRIP_MS / 2);
     let killed = Remote::connect(cluster.login(User::Alice, link.connect())).await?;
@@ -49,6 +69,9 @@ async fn kill_and_repeat(dir: &Path, round_trips: i64) -> Result<bool> {
     let (share, _) = Box::pin(members::grant(&alice, path, &grant, &Silent)).await?;
     assert_eq!(contents(&alice, path).await?, "two kept");
     assert_eq!(contents(&*cluster.connect(User::Bob).await?, OsStr::new("/Shared/alice/t")).await?, "two kept");
+    let [kept, link] = [alice.open("/t/sub/kept".as_ref()).await?, alice.open("/t/link".as_ref()).await?];
+    assert_eq!((kept.attr.ino, kept.attr.nlink), (link.attr.ino, 2));
+    assert_eq!(alice.open("/t/sub".as_ref()).await?.attr.mtime, mtime);
 
     let shares = alice.shares().await?;
     let listed = Vec::from_iter(shares.iter().filter(|listed| listed.name == share.name));

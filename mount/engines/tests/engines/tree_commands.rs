@@ -71,7 +71,7 @@ fn removing_and_purging_wait_per_level() {
 #[test]
 fn a_first_share_waits_per_level() {
     with_tree(async |_, far, dir| {
-        within(60, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
+        within(40, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
         let share = far.enter(OsStr::new("/t")).await?;
         assert_eq!(count_files(&share).await?, FILES);
         Ok(())

@@ -3,7 +3,7 @@
 //! The share's earlier files stay in its history. The directory is untouched until the share has all of it, so the
 //! command can be killed and run again. The server guards only a share's first move, so this compares listings.
 
-use super::{Folder, MAX_PASSES, begin, new_link, remove_original, remove_spare_link};
+use super::{Folder, MAX_PASSES, begin, new_link, read_share, remove_original, remove_spare_link};
 use crate::history::when::version_id;
 use crate::remote::place::{lookup, path_of};
 use crate::remote::{Tree, moved_name};
@@ -15,24 +15,22 @@ use crate::shares::writers;
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use proto::message::{AttrChange, Delete, FileKind, NewInode, Op, RenameHow, SessionOp, ShareInfo, Upload};
-use proto::{Ino, Name, Position, Time};
+use proto::{Ino, Position, Time};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
     let shared = path_of(share);
     remove_original(home, share, reporter).await?;
     let dir = home.resolve(path).await?;
     ensure!(dir.kind == FileKind::Dir, "{} is not a folder; put it into a folder and share that", shown(path));
-    let dir = dir.ino;
-    let mut folder = Folder::read(home, Path::new(path), dir, home.session.mark_now().await?, reporter).await?;
-    folder.check_quota().await?;
-    folder.preflight(false, reporter).await.with_context(|| format!("cannot share {}", shown(path)))?;
+    let mut folder = Folder::read(home, Path::new(path), &dir, home.session.mark_now().await?, reporter).await?;
+    folder.preflight(false, reporter).await?;
 
     let copy = home.in_share(share.namespace, 0).await?;
     let before = version_id(&copy.session.mark_now().await?);
-    let old = Inventory::read(&copy, copy.root, reporter).await?;
+    let old = read_share(&copy, share, reporter).await?;
     confirm_deletions(&old, &folder, reporter).await?;
     // The copy sets the top's mode last, and the old mode may be wider.
     let change = AttrChange { mode: Some(old.top.mode & folder.inventory.top.mode), ..AttrChange::default() };
@@ -41,12 +39,12 @@ pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn 
         .notice(format!("replacing the files of {shared}; its earlier ones stay in its history as version {before}"));
     let unfinished = || format!("{shared} is incomplete (run `kfs share --adopt {}` again)", quoted(path));
     for _ in 0..MAX_PASSES {
-        let pass = begin(home, dir, share, Vec::new()).await?;
-        Fill::new(home, folder.mark, &copy, pass).run(&folder.inventory, reporter).await.with_context(unfinished)?;
-        writers::wait(&home.session, folder.path, &folder.inventory, reporter).await.with_context(unfinished)?;
+        let pass = begin(home, dir.ino, share, Vec::new()).await?;
+        Fill::new(home, folder.mark, &folder.inventory, &copy, pass).run(reporter).await.with_context(unfinished)?;
+        writers::wait(&home.session, &folder.inventory, reporter).await.with_context(unfinished)?;
         copy.call(path, Op::Session(SessionOp::Sync)).await?;
         let copied = stamps(&folder.inventory);
-        folder = Folder::read(home, folder.path, dir, home.session.mark_now().await?, reporter).await?;
+        folder = Folder::read(home, folder.path, &dir, home.session.mark_now().await?, reporter).await?;
         if stamps(&folder.inventory) == copied && replace_with_link(&folder, share, reporter).await? {
             return finish_adoption(home, path, share, reporter).await;
         }
@@ -69,7 +67,7 @@ pub async fn finish_adoption(home: &Tree, path: &OsStr, share: &ShareInfo, repor
     }
     let name = moved_name(share.namespace);
     if let Some(old) = lookup(&home.session, dir, &name).await?.filter(|attr| attr.kind == FileKind::Dir) {
-        Inventory::read(home, old.ino, reporter).await?.remove(home, None, reporter, |_| true).await?;
+        Inventory::read(home, path.as_ref(), old, reporter).await?.remove(None, reporter).await?;
         home.call(path, Op::Delete(Delete::Rmdir { dir, name })).await?;
     }
     Ok(home.call(path, Op::Session(SessionOp::Sync)).await.map(drop)?)
@@ -77,14 +75,15 @@ pub async fn finish_adoption(home: &Tree, path: &OsStr, share: &ShareInfo, repor
 
 /// Members may have added files that the owner has never seen.
 async fn confirm_deletions(old: &Inventory, folder: &Folder<'_>, reporter: &dyn Reporter) -> Result<()> {
-    let kept = BTreeSet::from_iter(folder.inventory.nodes().map(|node| &node.path));
-    let deleted = Vec::from_iter(old.nodes().filter(|node| !node.is_dir() && !kept.contains(&node.path)));
+    let kept = BTreeSet::from_iter(folder.inventory.items().map(|item| item.path));
+    let deleted =
+        Vec::from_iter(old.items().filter(|item| item.attr.kind != FileKind::Dir && !kept.contains(item.path)));
     let Some(first) = deleted.first() else { return Ok(()) };
     let loss = format!(
         "this deletes the share's files that {} lacks ({}, such as {})",
         shown(folder.path),
         deleted.len(),
-        shown(&first.path)
+        shown(first.path)
     );
     reporter.confirm(loss, "copy them from the share first, or add --yes").await.context("nothing was changed")
 }
@@ -104,7 +103,7 @@ async fn replace_with_link(folder: &Folder<'_>, share: &ShareInfo, reporter: &dy
     home.call(path, Op::Upload(exchange.clone())).await?;
     home.session.mark_now().await?;
     let is_same = lookup(&home.session, dir, &spare).await?.is_some_and(|old| old.ino == inventory.top.ino)
-        && stamps(&Inventory::read(home, inventory.top.ino, reporter).await?) == stamps(inventory);
+        && stamps(&Inventory::read(home, folder.path, inventory.top.clone(), reporter).await?) == stamps(inventory);
     if !is_same {
         home.call(path, Op::Upload(exchange)).await?;
         remove_spare_link(home, dir, share).await?;
@@ -113,6 +112,6 @@ async fn replace_with_link(folder: &Folder<'_>, share: &ShareInfo, reporter: &dy
 }
 
 /// Changes whenever an entry of the tree does.
-fn stamps(tree: &Inventory) -> BTreeSet<(Ino, Name, Ino, Position, Time)> {
-    tree.nodes().map(|node| (node.dir, node.name.clone(), node.attr.ino, node.attr.version, node.attr.ctime)).collect()
+fn stamps(tree: &Inventory) -> BTreeSet<(Ino, PathBuf, Ino, Position, Time)> {
+    tree.items().map(|item| (item.dir, item.path.into(), item.attr.ino, item.attr.version, item.attr.ctime)).collect()
 }
