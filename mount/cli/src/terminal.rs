@@ -70,7 +70,6 @@ impl Reporter for Terminal {
                 "{binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}",
             ),
             Work::Entries(label) => (label.to_owned(), "{pos}/{len}"),
-            Work::Restore => ("restoring".to_owned(), "{pos}/{len}"),
         };
         let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {counts}")).expect("a valid template");
         self.bars.add(work.counter().with_style(style).with_message(message))

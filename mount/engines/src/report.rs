@@ -33,9 +33,7 @@ pub trait Reporter: Send + Sync {
 pub enum Work {
     /// Counts bytes.
     Transfer { files: usize, bytes: u64 },
-    /// Counts entries. The total grows as the engine finds them.
-    Restore,
-    /// Counts entries like `Restore`, for a step with this label.
+    /// Counts entries, for a step with this label. The total grows as the engine finds them.
     Entries(&'static str),
 }
 

@@ -1,14 +1,17 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
+use crate::job::plan::{Action, Existing, Extras, Policy};
+use crate::job::{Extra, Fate, Job, Node, Selection, Source, Step, Top};
 use crate::remote::place::device_number;
 use crate::remote::session::SessionError;
-use crate::remote::{Child, Entry, RemoteError, Tree, Visited, child, walk};
-use crate::report::{Reporter, Work};
-use futures_util::future::try_join_all;
+use crate::remote::{Entry, RemoteError, Tree};
+use crate::report::{Failures, Reporter};
+use anyhow::Result;
 use proto::Name;
 use proto::message::{Attr, FileKind, Refusal};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 /// A page of extents carries the content of a file up to about this size.
 pub const SMALL_BYTES: u64 = 64 << 10;
@@ -28,26 +31,30 @@ pub struct Pair {
     pub after: Option<Entry>,
 }
 
+/// Selects all but internal names.
+struct Comparison;
+
 /// Reports the changes at and below `top` in name order, each with its newest attributes. Does not enter added or deleted
 /// directories.
 pub async fn changes(
     top: Pair,
     reporter: &dyn Reporter,
-    mut report: impl FnMut(&OsStr, Change, &Attr) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let visit = |pair: Pair| async move {
-        let (change, entry) = match (&pair.before, &pair.after) {
-            (None, None) => return Ok(Visited::leaf(None)),
-            (None, Some(after)) => (Some(Change::Added), after),
-            (Some(before), None) => (Some(Change::Deleted), before),
-            (Some(before), Some(after)) => ((!is_same(before, after).await?).then_some(Change::Modified), after),
-        };
-        let is_dir = |entry: &Option<Entry>| entry.as_ref().is_some_and(Entry::is_dir);
-        let children = if is_dir(&pair.before) && is_dir(&pair.after) { pair.children().await? } else { Vec::new() };
-        anyhow::Ok(Visited { output: change.map(|change| (pair.path.clone(), change, entry.attr.clone())), children })
+    mut report: impl FnMut(&OsStr, Change, &Attr) -> Result<()>,
+) -> Result<()> {
+    let policy = Policy {
+        existing: Existing::Update,
+        extras: Extras::DeleteFirst,
+        is_exact: true,
+        is_shallow: true,
+        ..Policy::default()
     };
-    let progress = reporter.progress(Work::Entries("comparing"));
-    walk(vec![top], &progress, visit, |(path, change, attr)| progress.suspend(|| report(&path, change, &attr))).await
+    let report = |Step { path, ends, .. }: Step| match (&ends.target, &ends.source) {
+        (None, Some(after)) => report(path.as_os_str(), Change::Added, &remote(&after.node).attr),
+        (Some(_), Some(after)) => report(path.as_os_str(), Change::Modified, &remote(&after.node).attr),
+        (Some(before), None) => report(path.as_os_str(), Change::Deleted, &remote(before).attr),
+        (None, None) => Ok(()),
+    };
+    top.survey(policy, reporter, report).await
 }
 
 impl Pair {
@@ -56,22 +63,70 @@ impl Pair {
         Ok(Pair { path: path.to_owned(), before, after })
     }
 
-    /// The entries of either side in name order, without internal names and untouched files.
-    pub async fn children(&self) -> anyhow::Result<Vec<Pair>> {
-        let (mut before, mut after) = tokio::try_join!(list(self.before.as_ref()), list(self.after.as_ref()))?;
-        let is_untouched = |name: &Name| {
-            let [old, new] = [&before, &after].map(|side| side.get(name).map(|child| &child.listed.attr));
-            old.is_some_and(|attr| attr.kind == FileKind::File) && old == new
+    /// Reports the steps that would turn `before` into `after`, except for times and extended attributes.
+    pub(super) async fn survey(
+        self,
+        policy: Policy,
+        reporter: &dyn Reporter,
+        mut report: impl FnMut(Step) -> Result<()>,
+    ) -> Result<()> {
+        let sources = Vec::from_iter(self.after.map(|after| Source::named(after.into(), self.path.as_ref(), 0)));
+        let target = self.before.map(Node::from);
+        // A top without a directory would count as a root, which is never deleted. Any place serves, as nothing runs.
+        let dir = target.as_ref().map(Node::place);
+        let top = Top { path: self.path.into(), dir, target, sources, origin: 0 };
+        let report = |step: Step| match (step.action, &step.ends.target) {
+            (Action::Equal | Action::Skip | Action::Spare, _) => Ok(()),
+            (Action::Merge, Some(dir)) if !Comparison.is_outdated(&step.input().node, dir) => Ok(()),
+            _ => report(step),
         };
-        let names = before.keys().chain(after.keys()).filter(|name| !super::is_internal(name) && !is_untouched(name));
-        let names = BTreeSet::from_iter(names.cloned());
-        let pair = |name: Name| {
-            let path = child(&self.path, &name);
-            let [old, new] = [before.remove(&name), after.remove(&name)];
-            async move { Ok::<_, RemoteError>(Pair { path, before: open(old).await?, after: open(new).await? }) }
-        };
-        Ok(try_join_all(names.into_iter().map(pair)).await?)
+        let failures = Failures::new(reporter);
+        Box::pin(Job::new(policy, reporter, &failures).survey(vec![top], &Comparison, report)).await?;
+        failures.finish()
     }
+}
+
+impl Selection for Comparison {
+    async fn sources(&self, dir: &Source, _: &Path) -> Result<Vec<(OsString, Option<Source>)>> {
+        public_sources(dir).await
+    }
+
+    fn fate(&self, extra: Extra<'_>) -> Fate {
+        spare_internal(extra)
+    }
+
+    async fn is_equal(&self, source: &Source, path: &Path, target: &Node) -> Result<bool> {
+        let [new, old] = [&source.node, target].map(remote);
+        Ok(!self.is_outdated(&source.node, target)
+            && same_content(path.as_os_str(), (&old.tree, &old.attr), (&new.tree, &new.attr)).await?)
+    }
+
+    fn is_outdated(&self, source: &Node, target: &Node) -> bool {
+        permissions(&remote(source).attr) != permissions(&remote(target).attr)
+    }
+}
+
+/// A directory's entries, without internal names.
+pub(super) async fn public_sources(dir: &Source) -> Result<Vec<(OsString, Option<Source>)>> {
+    let children = remote(&dir.node).children().await?.into_iter().filter(|(name, _)| !super::is_internal(name));
+    let sources = children.map(|(name, child)| {
+        let name = OsStr::from_bytes(name.as_bytes());
+        (name.to_owned(), Some(dir.child(name, child.into())))
+    });
+    Ok(sources.collect())
+}
+
+pub(super) fn spare_internal(extra: Extra<'_>) -> Fate {
+    let name = extra.path.file_name().and_then(|name| Name::new(name.as_bytes()).ok());
+    if name.is_some_and(|name| super::is_internal(&name)) { Fate::Spare } else { Fate::Delete }
+}
+
+pub(super) fn remote(node: &Node) -> &Entry {
+    node.entry().expect("history has only remote entries")
+}
+
+pub(super) fn permissions(attr: &Attr) -> impl PartialEq {
+    (attr.mode, attr.uid, attr.gid, &attr.rights)
 }
 
 /// The entry at `path`, in whichever share holds it.
@@ -80,31 +135,6 @@ pub async fn find(tree: &Tree, path: &OsStr) -> Result<Option<Entry>, RemoteErro
         Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => Ok(None),
         found => found.map(Some),
     }
-}
-
-async fn list(entry: Option<&Entry>) -> anyhow::Result<BTreeMap<Name, Child>> {
-    let Some(dir) = entry.filter(|entry| entry.is_dir()) else { return Ok(BTreeMap::new()) };
-    Ok(dir.children().await?.into_iter().collect())
-}
-
-async fn open(child: Option<Child>) -> Result<Option<Entry>, RemoteError> {
-    let Some(child) = child else { return Ok(None) };
-    child.open().await.map(Some)
-}
-
-/// The entries of a directory; none for anything else.
-pub async fn children(tree: &Tree, attr: Option<&Attr>) -> Result<BTreeMap<Name, Attr>, RemoteError> {
-    match attr {
-        Some(attr) if attr.kind == FileKind::Dir => tree.entries(attr.ino).await,
-        _ => Ok(BTreeMap::new()),
-    }
-}
-
-/// Whether two entries have the same type, content, mode, owner and ACL.
-pub async fn is_same(old: &Entry, new: &Entry) -> Result<bool, RemoteError> {
-    let (a, b) = (&old.attr, &new.attr);
-    Ok((a.mode, a.uid, a.gid, &a.rights) == (b.mode, b.uid, b.gid, &b.rights)
-        && same_content(&new.path, (&old.tree, a), (&new.tree, b)).await?)
 }
 
 /// Whether two inodes have the same type and stored content. Equal bytes that were written twice count as different.

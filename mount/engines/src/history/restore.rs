@@ -3,32 +3,28 @@
 //! A restore first holds its source and the current tree, and replaces or deletes only what the latter shows, so it can
 //! be undone. Running it again skips what is already restored.
 
+mod batch;
 mod crossing;
-mod entry;
 pub mod folders;
 mod hold;
 mod leftovers;
 mod plan;
-mod progress;
-mod prune;
-mod schedule;
+mod restorer;
 mod top;
 
+pub(super) use batch::{Batch, Entry};
 pub use crossing::{is_unfinished_move, move_across};
-pub(super) use entry::Entry;
 pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};
 
 use super::when::{Moment, describe, version_id};
 use super::{original, past, renames};
+use crate::job::plan::{Existing, Extras, Policy};
 use crate::remote::{self, RemoteError, Tree, pipeline};
 use crate::report::{Failures, Reporter};
 use anyhow::{Context, Result, ensure};
-use entry::Restorer;
 use kfs_base::escape::shown;
-use progress::Progress;
 use proto::message::{Attr, FileKind, Mark, Op, SessionOp, ShareInfo, When};
-use prune::Candidate;
 use std::ffi::OsStr;
 use top::top_entry;
 
@@ -39,6 +35,19 @@ pub enum Mode {
     Replace,
     /// Also deletes what the source lacks.
     Exact,
+}
+
+impl Mode {
+    fn policy(self) -> Policy {
+        Policy {
+            existing: if self == Mode::Keep { Existing::Refuse } else { Existing::Update },
+            extras: if self == Mode::Exact { Extras::DeleteFirst } else { Extras::Keep },
+            preserves: true,
+            is_exact: true,
+            skips_folders: true,
+            ..Policy::default()
+        }
+    }
 }
 
 impl Step {
@@ -149,30 +158,28 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
     };
     let restored = async {
         let mut batch = Batch::new(target, mode, undo);
-        batch.restorer.original.clone_from(&source.original);
+        batch.original.clone_from(&source.original);
         let top = top_entry(target.live, path, source).await?;
         let existed = top.current.is_some();
         if mode != Mode::Keep && top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
             // Print the undo id now, in case the restore is killed.
             target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
         }
-        let mut around_folders = batch.restore_tree(top).await?;
+        let mut around_folders = batch.restore(vec![top]).await?;
         let failures = Failures::new(target.reporter);
-        failures.check(batch.finish(path).await)?;
+        failures.check(batch.finish())?;
         let has_parts = !parts.is_empty();
         for part in parts {
-            let folder = part.path.clone();
-            match failures.check(Box::pin(part.restore(target, mode)).await)? {
-                Some(kept) => around_folders.extend(kept),
-                None => around_folders.retain(|dir| !dir.contains(&folder)),
-            }
+            around_folders.extend(failures.check(Box::pin(part.restore(target, mode)).await)?.unwrap_or_default());
         }
         if has_parts {
-            let batch = Batch::new(target, mode, undo);
-            prune::remove_directories(&batch.restorer, around_folders, &batch.progress).await?;
-            failures.check(batch.finish(path).await)?;
+            // No job has confirmed the folders that have arrived or left.
+            target.live.call(path, Op::Session(SessionOp::Sync)).await?;
         }
-        failures.finish().map(|()| existed.then_some(undo))
+        failures.finish()?;
+        let batch = Batch::new(target, mode, undo);
+        batch.remove_planned(&around_folders).await?;
+        batch.finish().map(|()| existed.then_some(undo))
     };
     restored.await.map_err(|error| {
         if mode == Mode::Keep {
@@ -183,39 +190,4 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
             "{path} is not fully restored (restore it {retry} to finish, or with --at {undo} to go back)"
         ))
     })
-}
-
-/// Restores entries and counts their failures.
-pub(super) struct Batch<'a> {
-    restorer: Restorer<'a>,
-    progress: Progress<'a>,
-}
-
-impl<'a> Batch<'a> {
-    pub fn new(Target { live, leftovers, reporter }: Target<'a>, mode: Mode, undo: Mark) -> Batch<'a> {
-        let restorer = Restorer { live, leftovers, mode, undo, original: None };
-        Batch { restorer, progress: Progress::new(reporter) }
-    }
-
-    pub async fn restore(&self, entries: Vec<Entry>) -> Result<()> {
-        schedule::run(&self.restorer, entries, &self.progress).await
-    }
-
-    /// Returns the directories that [`prune::run`] has kept.
-    async fn restore_tree(&self, mut top: Entry) -> Result<Vec<Candidate>> {
-        let mut kept = Vec::new();
-        if self.restorer.mode == Mode::Exact {
-            let old = Some((top.mark, top.old.clone()));
-            kept = prune::run(&self.restorer, &top.path, top.place.clone(), old, &self.progress).await?;
-            top.current = self.restorer.live.find(&top.path).await?;
-        }
-        self.restore(vec![top]).await?;
-        Ok(kept)
-    }
-
-    /// Waits until the changes are durable. Fails if an entry was skipped.
-    pub async fn finish(self, path: &OsStr) -> Result<()> {
-        self.restorer.live.call(path, Op::Session(SessionOp::Sync)).await?;
-        self.progress.finish()
-    }
 }

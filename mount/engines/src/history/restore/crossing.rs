@@ -5,7 +5,7 @@
 //! A directory first gets an extended attribute that names its destination, and that disappears with it. A second run
 //! sees from it that the destination is its own copy. It completes that copy, but replaces nothing in it.
 
-use super::{Batch, Entry, Mode, Target, prune};
+use super::{Batch, Entry, Mode, Target};
 use crate::remote::session::SessionError;
 use crate::remote::{Destination, MOVE_XATTR_PREFIX, Move, RemoteError};
 use anyhow::{Context, Result, ensure};
@@ -45,16 +45,16 @@ pub async fn move_across(home: Target<'_>, from: &OsStr, to: &OsStr) -> Result<(
     let old = origin.at(mark).resolve(from).await?;
     let mode = if is_repeated { Mode::Keep } else { Mode::Replace };
     let mut copy = Batch::new(Target { live: &tree, ..home }, mode, undo);
-    copy.restorer.original = Some(origin.clone());
+    copy.original = Some(origin.clone());
     let copied = async {
         copy.restore(vec![Entry { path: to.to_owned(), place: Some((dir, name)), mark, old, current: existing }])
             .await?;
-        copy.finish(to).await
+        copy.finish()
     };
     copied.await.with_context(|| format!("{} stays, because its copy failed", shown(from)))?;
     let removal = Batch::new(Target { live: &origin, ..home }, Mode::Exact, mark);
-    prune::run(&removal.restorer, from, Some(place), None, &removal.progress).await?;
-    removal.finish(from).await.with_context(|| format!("{} was copied, but is not fully removed", shown(from)))
+    removal.remove(from, Some(place.0)).await?;
+    removal.finish().with_context(|| format!("{} was copied, but is not fully removed", shown(from)))
 }
 
 /// Whether an earlier run has started this move of a directory.

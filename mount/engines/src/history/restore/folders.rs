@@ -4,10 +4,10 @@
 //! removed folder returns as the share's folder. One that has moved goes back if the restore would otherwise delete it;
 //! if not, its old path gets a private copy.
 
-use super::prune::{self, Candidate};
 use super::{Batch, Mode, Source, Target, hold, top_entry};
 use crate::history::compare::find;
 use crate::history::emptying;
+use crate::job::Step;
 use crate::remote::{Entry, Tree, names, pipeline};
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
@@ -143,22 +143,22 @@ async fn is_free(live: &Tree, path: &Path) -> bool {
 }
 
 impl Part {
-    /// Returns the directories that [`prune::run`] has kept.
-    pub async fn restore(self, home: Target<'_>, mode: Mode) -> Result<Vec<Candidate>> {
+    /// Returns what [`Batch::restore`] does.
+    pub async fn restore(self, home: Target<'_>, mode: Mode) -> Result<Vec<Step>> {
         let Part { path, live, source, arrival, undo } = self;
         if let Some(arrival) = arrival {
             arrival.apply(home.live, &path).await?;
         }
         let mut batch = Batch::new(Target { live: &live, ..home }, mode, undo);
         let Some(source) = source else {
-            prune::run(&batch.restorer, &path, None, None, &batch.progress).await?;
-            batch.finish(&path).await?;
+            batch.remove(&path, None).await?;
+            batch.finish()?;
             home.live.remove_entry(&path).await?;
             return Ok(Vec::new());
         };
-        batch.restorer.original.clone_from(&source.original);
-        let kept = batch.restore_tree(top_entry(&live, &path, source).await?).await?;
-        batch.finish(&path).await?;
+        batch.original.clone_from(&source.original);
+        let kept = batch.restore(vec![top_entry(&live, &path, source).await?]).await?;
+        batch.finish()?;
         Ok(kept)
     }
 }

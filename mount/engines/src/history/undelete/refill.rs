@@ -65,7 +65,7 @@ async fn refill_namespace(target: Target<'_>, path: &OsStr) -> Result<(usize, Fo
         let restored = deleted.into_iter().filter(|name| name.version.attr.kind == FileKind::Dir);
         dirs = pipeline(restored.map(|name| name.into_restored(tree))).await?;
     }
-    batch.finish(path).await?;
+    batch.finish()?;
     Ok((count, shared))
 }
 
