@@ -6,8 +6,8 @@ mod accounts;
 use proto::chunk::ChunkName;
 use proto::message::{
     Acked, Admin, Attr, AttrChange, Delete, Envelope, Extension, FeedRequest, Heartbeat, Lease, Listing, Lock, LockOp,
-    LockOwner, LockRange, Locked, NewUser, Notification, Op, Open, Outcome, Owner, Piece, Progress, Quota, Refusal,
-    Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
+    LockOwner, LockRange, Locked, NewContent, NewUser, Notification, Op, Open, Outcome, Owner, Piece, Progress, Quota,
+    Refusal, Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
 use serde::{Serialize, Serializer};
@@ -79,7 +79,16 @@ impl Description {
                 Description::op(&envelope.request.op).with("from_mark", mark.id.0)
             }
             Extension::Folder(share) => Description::op(&envelope.request.op).with("folder_of", share.0),
-            Extension::Publish(_) => Description::op(&envelope.request.op).with("publish", true),
+            Extension::Publish(publish) => {
+                let op = Description::op(&envelope.request.op).with("publish", true);
+                match publish.content {
+                    NewContent::Inline { size, .. } => op.with("size", u64::from(size)),
+                    NewContent::Copy { ino, mark } => {
+                        op.with("copy_of", ino).with_some("from_mark", mark.map(|mark| mark.id.0))
+                    }
+                    NewContent::Temporary { .. } => op,
+                }
+            }
             Extension::Tmpfile => Description::op(&envelope.request.op).with("tmpfile", true),
             Extension::Whiteout { .. } => Description::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Description::op(&envelope.request.op).with("checked", true),
