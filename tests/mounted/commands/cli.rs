@@ -130,7 +130,7 @@ fn existing_targets_are_replaced_as_by_cp() {
     kfs(&["rm", "-r", "/tree/link"]).finish().unwrap();
     kfs(&["put"]).arg(scratch.join("other")).arg("/tree/link").finish().unwrap();
     let line = kfs(&["get", "-r", "/tree"]).arg(scratch.join("back")).refused(1).unwrap();
-    assert!(line.contains("not a file"), "{line}");
+    assert!(line.contains("link: is a directory"), "{line}");
     let line = kfs(&["mkdir", "-p", "/tree/file/within"]).refused(1).unwrap();
     assert!(
         line.contains("not a directory") && kfs(&["mkdir", "-p", "/tree/file"]).run().unwrap().code() == 1,

@@ -142,7 +142,7 @@ test_mirror() {
 
     exits 1 k compare src /put
     same "$(grep -v gone/ out | xargs)" "remote-only gone local-only new remote-only old remote-only sub/old \
-differs was-dir remote-only was-dir/f differs was-file"
+differs was-dir remote-only was-dir/f differs was-file local-only was-file/f"
     mkdir -m 0 src/closed
     fails 'nothing was deleted' limited put -rT --delete --exclude new src /put
     exits 2 limited compare src /put

@@ -253,7 +253,8 @@ impl Loss {
 /// The steps whose targets can be deleted, because nothing in them is spared.
 pub fn removals<T>(steps: &[Step<T>]) -> Vec<&Step<T>> {
     let mut kept = Kept::default();
-    steps.iter().filter(|step| step.action == Action::Spare).for_each(|step| kept.add(&step.path));
+    let spared = steps.iter().filter(|step| step.action == Action::Spare);
+    spared.filter_map(|step| step.path.parent()).for_each(|dir| kept.add(dir));
     let deletes = |step: &&Step<T>| matches!(step.action, Action::Delete | Action::Displace);
     steps.iter().filter(deletes).filter(|step| !kept.contains(&step.path)).collect()
 }
