@@ -119,3 +119,17 @@ fn authors_snapshots_and_earlier_versions_survive_a_transfer() {
     new.run(body, &[]);
     old.run("kfs restore team/plan --at first; soon 'grep private team/plan'", &[]);
 }
+
+#[test]
+fn the_past_names_a_deleted_share_and_gives_the_rest() {
+    shared().user_add("gonemember").unwrap();
+    let body = r#"mkdir -p top/team other; echo old | tee top/{mine,team/plan}; kfs share top/team gonemember
+        kfs snapshot create s; kfs unshare top/team gonemember; rm top/team/plan; kfs unshare --delete top/team --yes
+        gone() { fails 'top/team: its share was deleted' "$@"; }
+        gone kfs get -r --at s top $T/saved; grep old $T/saved/mine; test ! -L $T/saved/team
+        gone login kfs find --at s /top
+        kfs get -r --at s --exclude team/ top $T/rest
+        rm top/mine; gone kfs restore top --at s; soon 'test -e top/mine'; test ! -L top/team
+        kfs share other gonemember; rm top/mine; gone kfs restore top --at s; soon 'test -e top/mine'"#;
+    User::unprotected("goneowner", "rw").run(body, &[]);
+}

@@ -29,3 +29,15 @@ fn an_open_file_outlasts_a_transfer_and_a_transfer_back_returns_the_folder() {
         fails 'with members' kfs rm -r team"#;
     giver.run(body, &[]);
 }
+
+#[test]
+fn a_move_to_another_filesystem_takes_the_files_only_if_it_names_the_share() {
+    let [giver, taker] = ["movegiver", "movetaker"].map(User::new);
+    let body = r#"mkdir -p top/team; echo kept >top/team/plan; kfs share top/team movetaker; test -d top/team
+        login kfs share /top/team --transfer movetaker; mv top $T/top; test -L $T/top/team
+        team=Shared/movegiver/team; grep kept $team/plan
+        fails 'cannot remove' mv $team $T/moved; grep kept $T/moved/plan; test -z "$(ls $team)"
+        kfs undelete $team/plan; kfs flush ."#;
+    giver.run(body, &[]);
+    assert_eq!(taker.run("cat Shared/movegiver/team/plan", &[]), "kept\n");
+}

@@ -135,6 +135,9 @@ impl<'a, S: Selection> Survey<'a, S> {
         let mut nodes = pair.sources.iter().map(|source| &source.node).chain(&pair.target);
         let is_skipped = policy.skips_folders && nodes.any(|node| matches!(node, Node::Folder(_)));
         let fate = pair.sources.is_empty().then(|| self.fate(&pair)).flatten();
+        if let Some(Node::Folder(folder)) = pair.sources.last().map(|source| &source.node) {
+            folder.check_share()?;
+        }
         if is_skipped || fate == Some(Fate::Spare) {
             return Ok((spared(pair.path), Vec::new()));
         }

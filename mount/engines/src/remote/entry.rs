@@ -109,6 +109,11 @@ impl Child {
         }
     }
 
+    /// Fails for a past folder whose share was deleted. This opens no share.
+    pub fn check_share(&self) -> Result<(), RemoteError> {
+        self.folder.map_or(Ok(()), |share| self.listed.tree.check_share(&self.listed.path, share))
+    }
+
     /// Fails for a share that this user cannot open.
     pub async fn open(self) -> Result<Entry, RemoteError> {
         let Some(share) = self.folder else { return Ok(self.listed) };

@@ -54,7 +54,9 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
         let Some(attr) = live.find(path).await? else { return Ok(Folders::new()) };
         Entry { tree: live.clone(), path: path.to_owned(), attr }.folders().await
     };
-    let (old, mut now) = tokio::try_join!(top.folders(), find_current)?;
+    let (mut old, mut now) = tokio::try_join!(top.folders(), find_current)?;
+    // The restore of the tree around a deleted share reports it.
+    old.retain(|_, id| shares.iter().any(|share| share.namespace == *id));
     let mut arrivals = BTreeMap::new();
     for (path, id) in &old {
         let share = shares.iter().find(|share| share.namespace == *id).context("a share was deleted meanwhile")?;

@@ -158,6 +158,12 @@ impl Tree {
             return Ok(None);
         }
         let shares = Box::pin(self.shares_for(link)).await.map_err(RemoteError::call(path))?;
+        // A dangling link in place of a deleted share's files would pass for a complete copy of that version.
+        let unlisted = link.folder_of().filter(|id| self.is_past() && shares.iter().all(|it| it.namespace != *id));
+        if let Some(id) = unlisted {
+            let all = Box::pin(self.session.shares()).await.map_err(RemoteError::call(path))?;
+            return Ok(all.iter().all(|share| share.namespace != id).then_some(id));
+        }
         let is_marked = link.folder_of().is_some() || link.mode == Folder::LINK_MODE;
         if !is_marked && !shares.iter().any(|share| share.folder == Folder::At(link.ino)) {
             return Ok(None);
@@ -194,8 +200,19 @@ impl Tree {
         }
     }
 
+    /// Fails if this tree's past has a folder whose share was deleted since.
+    pub(crate) fn check_share(&self, path: &OsStr, share: NamespaceId) -> Result<(), RemoteError> {
+        let listed = lock(&self.shares.listed).clone().filter(|_| self.is_past());
+        if listed.is_none_or(|shares| shares.iter().any(|it| it.namespace == share)) {
+            return Ok(());
+        }
+        let why = SessionError::failed("its share was deleted, and with it all earlier versions; leave this path out");
+        Err(RemoteError::LockedShare { path: shown(path), why })
+    }
+
     /// [`Tree::in_share`] at this tree's time.
     pub async fn enter_share(&self, path: &OsStr, share: NamespaceId, depth: usize) -> Result<Tree, RemoteError> {
+        self.check_share(path, share)?;
         let tree = self.in_share(share, depth).await.map_err(|error| match error {
             SessionError::Failed(why) if !matches!(why.cause, Cause::Transient) => {
                 RemoteError::LockedShare { path: shown(path), why: SessionError::Failed(why) }
