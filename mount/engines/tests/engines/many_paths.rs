@@ -94,6 +94,31 @@ fn a_repeated_mv_replaces_nothing_in_its_copy() {
 }
 
 #[test]
+fn an_interrupted_mv_takes_no_later_directory_for_its_copy() {
+    with_cluster(async |near, far, _| {
+        write_files(near, "/from").await?;
+        let (sources, to) = ([OsString::from("/from")], format!("{TEAM}/to"));
+        let has_copied = async {
+            while near.kind_at(&numbered(&to)[0]).await?.is_none() {
+                sleep_ms(ROUND_TRIP_MS / 4).await;
+            }
+            anyhow::Ok(())
+        };
+        tokio::select! {
+            copied = has_copied => copied?,
+            moved = Box::pin(mv(far, &sources, &to)) => panic!("{moved:?}"),
+        }
+        sleep_ms(2 * ROUND_TRIP_MS).await;
+        Box::pin(near.remove(to.as_ref(), true)).await?;
+        near.mkdir(to.as_ref(), false, 0o700).await?;
+        assert_eq!(mv(near, &sources, &to).await?, [""]);
+        assert_eq!(near.open(to.as_ref()).await?.attr.mode, 0o700);
+        assert_eq!(cat(near, &numbered(&format!("{to}/from"))).await?, numbers());
+        Ok(())
+    });
+}
+
+#[test]
 fn mv_orders_overlapping_sources_and_replaces_no_earlier_one() {
     with_cluster(async |near, far, _| {
         write_files(near, "/a/sub").await?;
