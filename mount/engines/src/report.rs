@@ -55,18 +55,26 @@ pub struct Failures<'a> {
     reporter: &'a dyn Reporter,
     last: RefCell<Option<Error>>,
     is_serious: Cell<bool>,
+    is_fatal: fn(&Error) -> bool,
 }
 
 impl<'a> Failures<'a> {
     pub fn new(reporter: &'a dyn Reporter) -> Failures<'a> {
-        Failures { reporter, last: RefCell::default(), is_serious: Cell::new(false) }
+        Failures::ending_at(|_| false, reporter)
+    }
+
+    /// For a command that some more errors end.
+    pub fn ending_at(is_fatal: fn(&Error) -> bool, reporter: &'a dyn Reporter) -> Failures<'a> {
+        Failures { reporter, last: RefCell::default(), is_serious: Cell::new(false), is_fatal }
     }
 
     /// Notes the result for one path. Fails only if the connection or the output has failed, which ends the command.
     pub fn check<T>(&self, result: Result<T, impl Into<Error>>) -> Result<Option<T>> {
         match result.map_err(Into::<Error>::into) {
             Ok(value) => return Ok(Some(value)),
-            Err(error) if is_connection_failure(&error) || error.is::<PrintError>() => return Err(error),
+            Err(error) if is_connection_failure(&error) || error.is::<PrintError>() || (self.is_fatal)(&error) => {
+                return Err(error);
+            }
             Err(error) => self.add(error),
         }
         Ok(None)

@@ -13,9 +13,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// A page of extents carries the content of a file up to about this size.
-pub const SMALL_BYTES: u64 = 64 << 10;
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     Added,
@@ -153,10 +150,9 @@ pub async fn same_content(
             Ok(content_hash(old, path, a).await? == content_hash(new, path, b).await?)
         }
         FileKind::File => {
-            let _reservation = old.reserve(a.allocated.min(SMALL_BYTES)).await;
             let mut next = Some(0);
             while let Some(from) = next {
-                let (a, b) = tokio::try_join!(old.extents(path, a.ino, from), new.extents(path, b.ino, from))?;
+                let (a, b) = tokio::try_join!(old.layout(path, a.ino, from), new.layout(path, b.ino, from))?;
                 if a.extents != b.extents || a.next != b.next {
                     return Ok(false);
                 }

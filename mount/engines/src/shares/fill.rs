@@ -67,7 +67,7 @@ impl<'a> Fill<'a> {
         let node = |tree: &Tree, attr| Node::from(Entry { tree: tree.clone(), path: path.into(), attr });
         let sources = vec![Source::named(node(&self.from, self.source.top.clone()), path, 0)];
         let top = Top { path: path.clone(), dir: None, target: Some(node(self.to, root)), sources, origin: 0 };
-        let failures = Failures::new(&Silent);
+        let failures = Failures::ending_at(|_| true, &Silent);
         let policy = Policy { existing: Existing::Refuse, preserves: true, ..Policy::default() };
         let job = Job::new(policy, reporter, &failures);
         let (steps, disk) = tokio::join!(Box::pin(job.plan(vec![top], self)), space::Disk::measure(&self.from.session));

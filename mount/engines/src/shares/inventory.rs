@@ -49,7 +49,7 @@ impl Inventory {
         let root = Entry { tree: tree.clone(), path: path.into(), attr: top.clone() };
         let root = Top { path: path.into(), dir: None, target: Some(root.into()), sources: Vec::new(), origin: 0 };
         let removal = Removal { select: Some(select), ..Removal::default() };
-        let failures = Failures::new(&Silent);
+        let failures = Failures::ending_at(|_| true, &Silent);
         let steps = Box::pin(Job::new(policy(), reporter, &failures).plan(vec![root], &removal)).await?;
         failures.finish()?;
         Ok(Inventory { top, path: path.into(), steps })
@@ -71,7 +71,7 @@ impl Inventory {
 
     /// Removes the entries, and leaves the top.
     pub async fn remove(&self, guard: Option<Relocate>, reporter: &dyn Reporter) -> Result<()> {
-        let failures = Failures::new(&Silent);
+        let failures = Failures::ending_at(|_| true, &Silent);
         Box::pin(Job::new(policy(), reporter, &failures).remove_guarded(&self.steps, guard.as_ref())).await?;
         failures.finish()
     }

@@ -1,6 +1,6 @@
 //! Runs the jobs of a restore in one namespace, and collects their failures.
 
-use super::restorer::Restorer;
+use super::restorer::{Restorer, is_fatal};
 use super::{Mode, Target};
 use crate::history::original::qualify;
 use crate::history::when::version_id;
@@ -38,7 +38,7 @@ pub struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub fn new(target: Target<'a>, mode: Mode, undo: Mark) -> Batch<'a> {
-        Batch { target, mode, undo, original: None, failures: Failures::new(target.reporter) }
+        Batch { target, mode, undo, original: None, failures: Failures::ending_at(is_fatal, target.reporter) }
     }
 
     /// Returns the steps of the surplus directories that stay for now, because they contain a shared folder.
@@ -50,7 +50,8 @@ impl<'a> Batch<'a> {
         let mut steps = Box::pin(self.job().plan(tops, &restorer)).await?;
         // A replaced file frees its quota only with its last name, so the names of one file must be adjacent.
         steps.sort_by_cached_key(|step| linked(step).map(|old| (old.attr.ino, old.attr.version)));
-        if self.mode == Mode::Keep {
+        // A repeated run does not see the names that have returned already.
+        if self.mode == Mode::Keep && steps.iter().all(|step| step.action != Action::Equal) {
             self.warn_of_split_links(&steps);
         }
         // The files of a killed restore go first, because they use quota.

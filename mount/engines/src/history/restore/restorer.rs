@@ -7,7 +7,7 @@
 //! Each namespace has its own chunks and keys, so a source in another one is copied.
 
 use super::{Leftovers, Target};
-use crate::history::compare::{SMALL_BYTES, permissions, public_sources, remote, same_content, spare_internal};
+use crate::history::compare::{permissions, public_sources, remote, same_content, spare_internal};
 use crate::job::plan::Attributes;
 use crate::job::{Carrier, Copied, Extra, Fate, Node, Place, Selection, Source, Step};
 use crate::remote::session::SessionError;
@@ -25,6 +25,9 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::rc::Rc;
 use tokio::sync::OnceCell;
+
+/// A page of extents carries the content of a file up to about this size.
+const SMALL_BYTES: u64 = 64 << 10;
 
 /// The live inode that all names of a hard-linked file get.
 type SharedInode = Rc<OnceCell<Ino>>;
@@ -240,6 +243,18 @@ impl<'a> Restorer<'a> {
         let unchanged = Extension::Checked(Expected::of(replaced(step)));
         self.live.session.request(op, Some(unchanged)).await.map(drop).map_err(RemoteError::call(step.path.as_os_str()))
     }
+}
+
+/// Whether all other entries of the restore would fail too.
+pub fn is_fatal(error: &Error) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(
+            RemoteError::Expired { .. }
+                | RemoteError::NotPermitted { .. }
+                | RemoteError::Refused { refusal: Refusal::NoSpace, .. }
+        )
+    )
 }
 
 /// Words a conflict on one entry.
