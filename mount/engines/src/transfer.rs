@@ -30,7 +30,7 @@ pub mod upload;
 pub use file_list::FileList;
 pub use filter::Filter;
 pub use put::{UnreadableSource, Uploaders};
-pub use run::{Direction, Transfer, get, get_entry, get_one, put, put_one};
+pub use run::{Direction, Transfer, get, get_one, put, put_one};
 pub use stream::{is_standard_input, write_entry, write_range};
 pub use target::TargetMode;
 

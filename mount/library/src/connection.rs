@@ -4,8 +4,9 @@ use super::{Error, ErrorKind, Result};
 use kfs_base::mutex::lock;
 use kfs_client::connect::{Access, Login, load_config};
 use kfs_client::{ClientConfig, LossMark, LostChanges, Unconfirmed};
-use kfs_engines::remote::session::{Session, SessionError};
+use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Remote, Tree};
+use kfs_engines::transfer::Uploaders;
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::Uploader;
 use proto::message::{Op, View};
@@ -20,7 +21,8 @@ use tokio::sync::watch;
 pub struct Connection {
     home: Remote,
     config: ClientConfig,
-    handles: Handles,
+    /// All uploads share them, because each takes the temporary files that it does not know for leftovers.
+    pub uploaders: Uploaders,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
     closing: watch::Sender<()>,
@@ -60,7 +62,10 @@ impl Connection {
         Ok(Connection {
             home: runtime.block_on(Box::pin(Remote::connect(config.clone()))).map_err(Error::from_engine)?,
             config,
-            handles,
+            uploaders: match handles {
+                Handles::One => Uploaders::default(),
+                Handles::Many => Uploaders::tagged(format!("{:.16}-", SessionId::random().to_string())),
+            },
             namespaces: Mutex::default(),
             logout: Once::new(),
             closing: watch::Sender::new(()),
@@ -86,16 +91,8 @@ impl Connection {
     }
 
     pub fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
-        let Session::Direct(client) = &tree.session else { unreachable!("a handle has its own login") };
-        let new = || {
-            let uploader = match self.handles {
-                Handles::One => Uploader::new(client.clone()),
-                Handles::Many => Uploader::tagged(client.clone(), &format!("{:.16}-", SessionId::random().to_string())),
-            };
-            Arc::new(Namespace { uploader, flow: Flow::new(Rate::default()) })
-        };
-        let mut namespaces = lock(&self.namespaces);
-        Arc::clone(namespaces.entry(client.namespace()).or_insert_with(new))
+        let new = || Arc::new(Namespace { uploader: self.uploaders.of(tree), flow: Flow::new(Rate::default()) });
+        Arc::clone(lock(&self.namespaces).entry(tree.root.namespace()).or_insert_with(new))
     }
 
     /// Opens another session, which the caller closes.

@@ -51,7 +51,7 @@ impl View {
         Ok(listed.map(as_link).collect())
     }
 
-    async fn follow(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+    pub(crate) async fn follow(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
         let entry = match (self.open(home, path).await, names(path)?.split_last()) {
             (Err(error), Some((name, above))) if engine_kind(&error) == ErrorKind::NotADirectory => {
                 let dir = Box::pin(self.follow(home, &path_of(above))).await?;

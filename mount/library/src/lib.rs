@@ -1,6 +1,5 @@
 //! The public handle: blocking calls by path, over the engines behind the `kfs` commands.
 
-mod batch;
 mod connection;
 mod error;
 mod exit;
@@ -13,7 +12,6 @@ mod view;
 mod watcher;
 mod writer;
 
-pub(crate) use batch::Observer;
 pub use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
 pub use file::File;

@@ -172,7 +172,7 @@ impl View {
     }
 
     /// The tree from which to open `path`.
-    async fn tree(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Tree> {
+    pub(super) async fn tree(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Tree> {
         let Some(moment) = &self.moment else { return Ok(home.clone()) };
         match Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await {
             // The engine has only a message for a version that it cannot find.
@@ -182,7 +182,7 @@ impl View {
     }
 
     /// Opens a path with one lookup in its parent, which the whole batch resolves once.
-    pub(super) async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
+    async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
         if let Some((dir, name)) = split(path)
             && let Some(parent) = parents.get(&dir)
         {
@@ -246,7 +246,7 @@ impl fmt::Debug for View {
 }
 
 /// Whether the path is `/Shared` or an owner in it.
-fn is_virtual(error: &anyhow::Error) -> bool {
+pub(super) fn is_virtual(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
 }
 
@@ -257,7 +257,7 @@ pub(super) fn unless_outage<T>(result: anyhow::Result<T>) -> anyhow::Result<Opti
     }
 }
 
-pub(super) fn parents_of<'a, T>(paths: impl Iterator<Item = &'a OsStr>) -> BTreeMap<OsString, OnceCell<T>> {
+fn parents_of<'a>(paths: impl Iterator<Item = &'a OsStr>) -> Parents {
     paths.filter_map(|path| Some((split(path)?.0, OnceCell::new()))).collect()
 }
 

@@ -46,6 +46,6 @@ def is_connection_failure(error: OSError) -> bool:
     return isinstance(error, TimeoutError | ConnectionError | LoginError)
 
 
-def error_of(kind: str, message: str) -> OSError:
-    error, number = _ERRORS.get(kind, (OSError, errno.EIO))
+def error_of(kind: str, message: str, local_number: int | None = None) -> OSError:
+    error, number = _ERRORS.get(kind, (OSError, local_number or errno.EIO))
     return error(number, message)

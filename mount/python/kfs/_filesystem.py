@@ -20,20 +20,20 @@ from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import isfilelike
 
 from . import _child, _lists, _stack, _transactions
-from ._bulk import Failures, Pair, run_all, transfer_all
+from ._bulk import Failures, run_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
-from ._local import copy_mode, get_each, put_each, replacing
+from ._local import copy_mode, replacing
 from ._reader import Reader, read_ranges
 from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path, normalize_path
-from ._sources import Listing, directories, expand, outermost, pair, unfollowable
+from ._sources import Listing, Pair, directories, expand, outermost, pair, special_file
+from ._transfer import Transfer
 from ._tree import Tree, links_as_files
 from ._walk import Walk
 from ._writer import Writer
 
 Path = str | os.PathLike[str]
 When = str | datetime
-_Transfer = Callable[[str, str, Callback], None]
 _BLOCK_BYTES = 4 << 20
 _HOLE_BYTES = 512 << 10
 #: The owner must be able to fill the copy of a directory.
@@ -328,10 +328,10 @@ class KfsFileSystem(AbstractFileSystem):
             tree.get_file(source, target, callback=progress, **kwargs)
 
         plan = _plan(listing, _as_text(rpath), LocalFileSystem(), _as_text(lpath), recursive, maxdepth)
-        is_plain = not kwargs and type(self).get_file is KfsFileSystem.get_file
-        batch = partial(get_each, self._login, listing.tree.at) if is_plain else None
-        create = partial(_download_directory, listing.tree)
-        transfer_all(*plan, create, _only_files(listing, download), callback, batch)
+        is_plain = self._is_plain("get_file", kwargs)
+        transfer = Transfer(self._login, listing.tree.at, "get", listing.ensure_copyable, download, is_plain, callback)
+        with Failures() as failures:
+            transfer.run(*plan, failures)
 
     # Writing
 
@@ -357,7 +357,7 @@ class KfsFileSystem(AbstractFileSystem):
         self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
     ) -> None:
         if os.path.isdir(lpath):
-            self._upload_directory(os.fspath(lpath), rpath)
+            self._make_directory(normalize_path(rpath), True, copy_mode(self._login, os.fspath(lpath)) | _OWNER_BITS)
             return
         kwargs["_new_mode"] = copy_mode(self._login, os.fspath(lpath))
         with open(lpath, "rb") as source, self.open(rpath, "xb" if mode == "create" else "wb", **kwargs) as target:
@@ -374,39 +374,42 @@ class KfsFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         def upload(source: str, target: str, progress: Callback) -> None:
-            if recursive and len(pairs) > 1 and os.path.exists(source) and not os.path.isfile(source):
-                raise _special_file(source)
             self.put_file(source, target, callback=progress, **kwargs)
 
-        def create(source: str, target: str) -> None:
+        def check(source: str) -> None:
+            if not recursive or os.path.isfile(source) or not os.path.exists(source):
+                return
+            if not os.path.isdir(source):
+                if len(pairs) > 1:
+                    raise special_file(source)
             # fsspec lists an unreadable directory and a symlink to a directory as empty.
-            if recursive and not os.access(source, os.R_OK | os.X_OK):
+            elif not os.access(source, os.R_OK | os.X_OK):
                 raise PermissionError(errno.EACCES, "cannot list the directory", source)
-            if recursive and os.path.islink(source) and source not in parents and os.listdir(source):
+            elif os.path.islink(source) and source not in parents and os.listdir(source):
                 raise OSError(
                     errno.EINVAL, f"cannot copy {source!r}: it is a symlink to a directory; put it separately"
                 )
-            self._upload_directory(source, target)
 
         lpath, rpath = _as_text(lpath), _as_text(rpath)
         pairs = pair(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
         parents = {os.path.dirname(source) for source, _ in pairs}
-        is_plain = not kwargs and type(self).put_file is KfsFileSystem.put_file and self._at is None
-        batch = partial(put_each, self._login) if is_plain and self._transaction_owner() is None else None
-        transfer_all(pairs, directories(pairs, lpath, rpath, os.path.isdir), create, upload, callback, batch)
+        is_plain = self._is_plain("put_file", kwargs) and self._publishes_at_once()
+        transfer = Transfer(self._login, None, "put", check, upload, is_plain, callback)
+        with Failures() as failures:
+            transfer.run(pairs, directories(pairs, lpath, rpath, os.path.isdir), failures)
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         """Copies on the server, unless the copy enters or leaves a share."""
         self._ensure_current(kwargs.get("at"))
         source, target = normalize_path(path1), normalize_path(path2)
-        copy = partial(self._tree().following, source, partial(self._call, "copy", to=encode_path(target)))
+        copy = partial(self._tree().following, source, partial(self._call, "copy_file", to=encode_path(target)))
         try:
             self._with_parents(target, copy, source)
         except OSError as error:
             # EINVAL is for `/Shared` and the owners in it.
             if error.errno not in (errno.EISDIR, errno.EINVAL) or not self.isdir(source):
                 raise
-            self._copy_directory(source, target)
+            self._make_directory(target, True, self._tree().resolve(source)[1] | _OWNER_BITS)
 
     def copy(
         self,
@@ -418,18 +421,24 @@ class KfsFileSystem(AbstractFileSystem):
         **kwargs: Any,
     ) -> None:
         def copy_one(source: str, target: str, _: Callback) -> None:
-            try:
-                self.cp_file(source, target, **kwargs)
-            except FileNotFoundError:
-                # As in fsspec, a recursive copy skips sources that have vanished. A missing target is an error.
-                may_skip = on_error != "raise" if on_error else recursive and source in listing.listed
-                if not may_skip or self.exists(source):
-                    raise
+            self.cp_file(source, target, **kwargs)
 
         self._ensure_current(kwargs.get("at"))
         listing = Listing(self._tree())
-        plan = _plan(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
-        transfer_all(*plan, self._copy_directory, _only_files(listing, copy_one), DEFAULT_CALLBACK)
+        pairs, folders = _plan(listing, _as_text(path1), self, _as_text(path2), recursive, maxdepth)
+        # fsspec copies what it has listed into a source, but the child refuses that.
+        sources = {normalize_path(source) for source, _ in pairs}
+        overlaps = any(not sources.isdisjoint((normalize_path(it), self._parent(it))) for _, it in [*folders, *pairs])
+        is_plain = self._is_plain("cp_file", kwargs) and not overlaps
+        transfer = Transfer(self._login, None, "copy", listing.ensure_copyable, copy_one, is_plain, DEFAULT_CALLBACK)
+        with Failures() as failures:
+            transfer.run(pairs, folders, failures)
+            # As in fsspec, a recursive copy skips sources that have vanished. A missing target is an error.
+            missing = [error for error in failures.errors if isinstance(error, FileNotFoundError)]
+            if missing and (on_error != "raise" if on_error else recursive):
+                optional = [source for source, _ in pairs if on_error or source in listing.listed]
+                if len(missing) <= self._tree().count_missing([normalize_path(source) for source in optional]):
+                    failures.errors = [error for error in failures.errors if not isinstance(error, FileNotFoundError)]
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
         """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
@@ -516,12 +525,6 @@ class KfsFileSystem(AbstractFileSystem):
                 raise FileNotFoundError(errno.ENOENT, f"{path}: no such share; `kfs shares` lists them")
             self._call("mkdir", path, mode=mode)
 
-    def _upload_directory(self, source: str, target: Path) -> None:
-        self._make_directory(normalize_path(target), True, copy_mode(self._login, source) | _OWNER_BITS)
-
-    def _copy_directory(self, source: str, target: str) -> None:
-        self._make_directory(normalize_path(target), True, self._tree().resolve(source)[1] | _OWNER_BITS)
-
     def _with_parents(self, path: str, create: Callable[[], Any], source: Path | None = None) -> Any:
         """Users of object stores expect no directories, so a missing one is created."""
         try:
@@ -553,23 +556,8 @@ def _plan(
 ) -> tuple[list[Pair], list[Pair]]:
     """The pairs to copy from kfs, and the directories to create first."""
     pairs = pair(listing, source, destination, target, recursive, maxdepth)
+    listing.look_up([normalize_path(path) for path, _ in pairs if path not in listing.listed])
     return pairs, directories(pairs, source, target, lambda path: listing.is_listed_as(path, "directory"))
-
-
-def _only_files(listing: Listing, transfer: _Transfer) -> _Transfer:
-    def checked(source: str, target: str, progress: Callback) -> None:
-        if listing.is_listed_as(source, "link"):
-            listing.tree.resolve(source)
-            raise unfollowable(source)
-        if listing.is_listed_as(source, "other"):
-            raise _special_file(source)
-        transfer(source, target, progress)
-
-    return checked
-
-
-def _special_file(path: str) -> OSError:
-    return OSError(errno.EINVAL, f"cannot copy {path!r}: it is a fifo, socket or device; select the other files")
 
 
 def _download_directory(tree: Tree, source: str, target: str) -> None:

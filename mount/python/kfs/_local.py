@@ -1,16 +1,15 @@
-"""The local side of transfers. A copy is open to no more users than its source, or than the file that it replaces."""
+"""One local file. A copy is open to no more users than its source, or than the file that it replaces."""
 
 import contextlib
 import errno
 import os
 import secrets
 import stat
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import BinaryIO
 
-from ._bulk import Pair
 from ._child import Channel, Login, call
-from ._records import At, encode_path, normalize_path
+from ._records import encode_path
 
 _PRIVATE_MODE = 0o600
 
@@ -45,17 +44,6 @@ def replacing(login: Login, path: str, mode: int) -> Iterator[BinaryIO]:
         raise
 
 
-def get_each(login: Login, at: At, pairs: list[Pair]) -> Generator[tuple[int, int], None, None]:
-    """Has the child download the small files and create the directories. It leaves out those that fail."""
-    encoded = [(encode_path(normalize_path(source)), _encode_local(target)) for source, target in pairs]
-    return _copy_each(login, "get_each", pairs=encoded, at=at)
-
-
-def put_each(login: Login, pairs: list[Pair]) -> Generator[tuple[int, int], None, None]:
-    encoded = [(_encode_local(source), encode_path(normalize_path(target))) for source, target in pairs]
-    return _copy_each(login, "put_each", pairs=encoded)
-
-
 def copy_mode(login: Login, path: str) -> int:
     """The mode that a remote copy may have. The child accounts for an ACL, which the copy lacks."""
     mode = os.stat(path).st_mode
@@ -64,18 +52,6 @@ def copy_mode(login: Login, path: str) -> int:
     if not _has_acl(path):
         return mode & 0o777
     return int(call(login, "local_mode", path=encode_path(os.path.realpath(path)), mode=mode))
-
-
-def _copy_each(login: Login, op: str, **arguments: object) -> Generator[tuple[int, int], None, None]:
-    with contextlib.closing(Channel(login)) as channel:
-        for copied, _ in channel.parts(op, b"", **arguments):
-            yield from copied
-
-
-def _encode_local(path: str) -> str:
-    """Empty, and so invalid, for a path that means something else in the child."""
-    path = path if path.startswith("/") else os.path.join(os.getcwd(), path)
-    return "" if path.startswith(("/proc/", "/dev/fd/")) else encode_path(path)
 
 
 def _has_acl(path: str) -> bool:

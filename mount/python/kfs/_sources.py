@@ -15,9 +15,12 @@ from typing import Any
 from fsspec import AbstractFileSystem
 from fsspec.utils import glob_translate, other_paths
 
-from ._bulk import Pair, run_all
+from ._bulk import run_all
 from ._records import Info, normalize_path
 from ._tree import Tree
+
+#: A source and its target.
+Pair = tuple[str, str]
 
 
 class Listing(AbstractFileSystem):
@@ -63,6 +66,14 @@ class Listing(AbstractFileSystem):
 
     def is_listed_as(self, path: str, kind: str) -> bool:
         return path in self.listed and self.listed[path]["type"] == kind
+
+    def ensure_copyable(self, path: str) -> None:
+        path = normalize_path(path)
+        if self.is_listed_as(path, "link"):
+            self.tree.resolve(path)
+            raise unfollowable(path)
+        if self.is_listed_as(path, "other"):
+            raise special_file(path)
 
 
 def expand(tree: AbstractFileSystem, path: Any, recursive: bool = False, maxdepth: int | None = None) -> list[str]:
@@ -138,6 +149,10 @@ def outermost(paths: list[str]) -> list[str]:
 def unfollowable(link: str) -> OSError:
     reason = "it is broken, absolute or a loop, or leads out of its share"
     return OSError(errno.EINVAL, f"cannot follow the symlink {link!r}: {reason}; repair or remove it")
+
+
+def special_file(path: str) -> OSError:
+    return OSError(errno.EINVAL, f"cannot copy {path!r}: it is a fifo, socket or device; select the other files")
 
 
 def _report_if_entered(pattern: str, link: str) -> None:

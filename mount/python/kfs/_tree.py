@@ -45,6 +45,10 @@ class Tree:
         found = call(self.login, "infos", paths=[encode_path(path) for path in paths], at=self.at)
         return [info for info in map(decode_info, filter(None, found)) if info["type"] != "link"]
 
+    def count_missing(self, paths: list[str]) -> int:
+        found = {info["name"] for info in self.lookup_all(paths)}
+        return sum(path not in found and self.lookup(path) is None for path in paths)
+
     def entries(self, path: str) -> list[Info]:
         """A directory's entries, or the file itself."""
         try:

@@ -7,9 +7,9 @@ import stat
 import pytest
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import Callback
-from support import MIB
+from support import MIB, Traffic, noise, wait_until
 
-from kfs import _child
+from kfs import _child, _lists
 
 FILES = {f"dir{number % 3}/{number}": bytes([number]) * number for number in range(30)}
 
@@ -39,7 +39,7 @@ class Recording(Callback):
         return self.files.setdefault(os.path.basename(source), Callback())
 
 
-def test_only_large_files_take_requests_of_their_own_and_all_report_progress(fs, top, source, tmp_path, ops):
+def test_no_file_takes_a_request_of_its_own_and_all_report_progress(fs, top, source, tmp_path, ops):
     files = {**FILES, "large": b"x" * (MIB + 1)}
     (source / "large").write_bytes(files["large"])
     sizes = {os.path.basename(name): (len(content),) * 2 for name, content in files.items()}
@@ -48,7 +48,7 @@ def test_only_large_files_take_requests_of_their_own_and_all_report_progress(fs,
         for call, paths, op in [(fs.put, (source, top), "create"), (fs.get, (top, tmp_path / "copy"), "open")]:
             ops.clear()
             call(f"{paths[0]}/", paths[1], recursive=True, callback=(callback := Recording()))
-            assert (ops.count(op), callback.value) == (1, callback.size)
+            assert (ops.count(op), callback.value) == (0, callback.size)
             assert {name: (progress.size, progress.value) for name, progress in callback.files.items()} == sizes
         assert {name: (tmp_path / "copy" / name).read_bytes() for name in files} == files
 
@@ -152,3 +152,49 @@ def test_walk_equals_fsspecs_and_lists_the_tree_at_once(fs, top, ops):
     assert [type(error) for error in errors] == [FileNotFoundError]
     with pytest.raises(FileNotFoundError):
         next(fs.walk(f"{top}/none", on_error="raise"))
+
+
+def test_a_copy_skips_only_sources_that_may_be_missing(fs, top, ops, monkeypatch):
+    fs.pipe({f"{top}/tree/{name}": b"x" for name in "abc"})
+    sources = [f"{top}/tree/{name}" for name in ("a", "absent")]
+    fs.copy(sources, f"{top}/list/", on_error="ignore")
+    assert (fs.find(f"{top}/list"), ops.count("copy")) == ([f"{top}/list/a"], 1)
+
+    def run_after_a_removal(login, op, *arguments, **options):
+        if op == "copy":
+            fs.rm(f"{top}/tree/b")
+        return run_list(login, op, *arguments, **options)
+
+    run_list = _lists.run
+    monkeypatch.setattr(_lists, "run", run_after_a_removal)
+    fs.copy(f"{top}/tree", f"{top}/copy", recursive=True)
+    assert fs.find(f"{top}/copy") == [f"{top}/copy/a", f"{top}/copy/c"]
+
+
+def test_a_list_spares_the_upload_of_an_open_file(fs, top, source):
+    with fs.open(f"{top}/open", "wb") as file:
+        traffic = Traffic(fs)
+        file.write(noise(3 * MIB))
+        file.flush()
+        wait_until(lambda: traffic["bytes_sent"] > 2 * MIB)
+        fs.put(f"{source}/dir0/", top, recursive=True)
+        fs.copy(f"{top}/?", f"{top}/copies/")
+        fs.copy(f"{top}/copies/*", top)
+    assert fs.cat(f"{top}/open") == noise(3 * MIB)
+
+
+def test_a_list_raises_local_errors_and_refuses_reserved_names(fs, top, source):
+    files = [str(source / name) for name in list(FILES)[:2]]
+    with pytest.raises(FileNotFoundError, match="absent"):
+        fs.put([files[0], f"{source}/absent"], top)
+    with pytest.raises(OSError, match="reserves"):
+        fs.put(files, [f"{top}/.kfs-part-1", f"{top}/1"])
+    with pytest.raises(FileNotFoundError):
+        fs.put(files, "/Shared/")
+    assert fs.find(top) == [f"{top}/0", f"{top}/1"]
+
+
+def test_a_tree_can_be_copied_into_itself(fs, top):
+    fs.pipe({f"{top}/a": b"a", f"{top}/d/b": b"b"})
+    fs.copy(top, f"{top}/backup", recursive=True)
+    assert fs.cat(f"{top}/backup", recursive=True) == {f"{top}/backup/a": b"a", f"{top}/backup/d/b": b"b"}

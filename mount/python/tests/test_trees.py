@@ -222,3 +222,15 @@ def test_a_symlink_in_a_share_cannot_lead_out_of_it(fs, top, mounted):
     with pytest.raises(OSError, match="leads out"):
         fs.cat(f"{top}{top}/outside")
     run("kfs", "unshare", f"{top}{top}", "guest")
+
+
+def test_a_get_reaches_all_shares_and_their_past(fs, guest, top, tmp_path):
+    files = {"a": b"a", "d/b": b"b"}
+    fs.pipe({f"{top}/{name}": content for name, content in files.items()})
+    run("kfs", "share", top, "guest")
+    past = guest.at("now")
+    guest.get(f"/Shared/{USER}", tmp_path / "now", recursive=True)
+    past.get(f"/Shared/{USER}{top}", tmp_path / "past", recursive=True)
+    run("kfs", "unshare", top, "guest")
+    for copy in (tmp_path / f"now{top}", tmp_path / "past"):
+        assert {name: (copy / name).read_bytes() for name in files} == files

@@ -1,7 +1,7 @@
 //! Walks the tree across shares. A share's folder is a directory, and every other link to a share is a symlink.
 
 use super::tree::{Descent, Fetch};
-use super::{Destination, RemoteError, Tree, Visited, child, gather, is_moved, names, path_of};
+use super::{Destination, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, child, gather, is_moved, names, path_of};
 use anyhow::ensure;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
@@ -50,7 +50,7 @@ impl Tree {
 
     /// Opens many paths at once, and yields them in order.
     pub fn open_all(&self, paths: &[OsString]) -> impl Stream<Item = Result<Entry, RemoteError>> {
-        stream::iter(0..paths.len()).map(|index| self.open(&paths[index])).buffered(OPENS_IN_FLIGHT)
+        stream::iter(0..paths.len()).map(|index| self.open(&paths[index])).buffered(VISITS_IN_FLIGHT)
     }
 
     /// The entry that the last name of `path` has in its directory, and that directory and name.

@@ -21,15 +21,16 @@ use anyhow::{Context, Result, anyhow, ensure};
 use blocks::Blocks;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
+use kfs_base::mutex::lock;
 use kfs_client::Client;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Expected, Refusal};
 use proto::{Ino, Name};
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Mutex;
 
 /// The context of an error in a local source.
 #[derive(Debug, thiserror::Error)]
@@ -38,25 +39,48 @@ pub struct UnreadableSource(String);
 
 /// One uploader per namespace. They outlive an interrupted transfer, to remove its temporary files.
 #[derive(Default)]
-pub struct Uploaders(RefCell<BTreeMap<Ino, Uploader>>);
+pub struct Uploaders {
+    by_root: Mutex<BTreeMap<Ino, Uploader>>,
+    tag: Option<String>,
+}
 
 impl Uploaders {
+    /// See [`Uploader::tagged`].
+    pub fn tagged(tag: String) -> Uploaders {
+        Uploaders { tag: Some(tag), ..Uploaders::default() }
+    }
+
     pub fn clients(&self) -> Vec<Client> {
-        self.0.borrow().values().map(|uploader| uploader.client.clone()).collect()
+        lock(&self.by_root).values().map(|uploader| uploader.client.clone()).collect()
     }
 
     /// Removes the temporary files. Returns the bytes that stay on the server for resuming.
     pub async fn clean_up(&self) -> u64 {
         let mut kept = 0;
-        for uploader in self.0.take().into_values() {
+        let all = std::mem::take(&mut *lock(&self.by_root));
+        for uploader in all.into_values() {
             kept += uploader.temporaries.close().await;
         }
         kept
     }
 
-    fn of(&self, tree: &Tree) -> Uploader {
-        let new = || Uploader::new(Remote::of(tree.clone()).client);
-        self.0.borrow_mut().entry(Ino::root(tree.root.namespace())).or_insert_with(new).clone()
+    /// Removes the temporary files of cancelled uploads that cannot resume. Other uploads may be running.
+    pub async fn remove_garbage(&self) {
+        let all = lock(&self.by_root).clone();
+        for uploader in all.into_values() {
+            uploader.temporaries.clean_up().await;
+        }
+    }
+
+    pub fn of(&self, tree: &Tree) -> Uploader {
+        let new = || {
+            let client = Remote::of(tree.clone()).client;
+            match &self.tag {
+                Some(tag) => Uploader::tagged(client, tag),
+                None => Uploader::new(client),
+            }
+        };
+        lock(&self.by_root).entry(Ino::root(tree.root.namespace())).or_insert_with(new).clone()
     }
 }
 

@@ -10,8 +10,8 @@ use super::unfinished::Unfinished;
 use super::{Options, STANDARD, TargetMode, Uploaders};
 use crate::job::plan::{Action, Attributes};
 use crate::job::{Carrier, Copied, Job, Node, Place, Step};
-use crate::remote::{Entry, RemoteError, Tree};
-use crate::report::{Failures, Reporter, Silent};
+use crate::remote::{RemoteError, Tree};
+use crate::report::{Failures, Reporter};
 use anyhow::{Context, Error, Result, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -95,16 +95,6 @@ pub async fn put_one(
 pub async fn get_one(tree: &Tree, name: &OsStr, file: &Path, reporter: &dyn Reporter) -> Result<()> {
     ensure!(tree.open(name).await?.attr.kind == FileKind::File, "{} is not a file", shown(name));
     get(tree, &[name.to_owned()], as_name(file), Options::default(), reporter).await
-}
-
-/// Downloads a file that the caller has opened to exactly `target`.
-pub async fn get_entry(entry: Entry, target: &Path) -> Result<()> {
-    let pair = (PathBuf::from(&entry.path), target.to_owned());
-    let (failures, uploaders) = (Failures::new(&Silent), Uploaders::default());
-    Transfer::new(Direction::Get, &entry.tree, &uploaders, Options::default(), &Silent, &failures)
-        .pairs(vec![pair])
-        .await?;
-    failures.finish()
 }
 
 /// Keeps `-` from meaning a standard stream.

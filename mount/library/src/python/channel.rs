@@ -2,7 +2,6 @@
 //!
 //! A request gets any number of frames with the key `part`, and then one with `done` or `error`.
 
-use crate::Observer;
 use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recv, recvmsg};
 use serde::de::DeserializeOwned;
@@ -50,6 +49,11 @@ impl Channel {
         (&self.0).write_all(payload)
     }
 
+    /// Sends a part. That fails only if the socket is closed, which cancels the request.
+    pub fn report(&self, part: &Value) {
+        let _ = self.send(&json!({ "part": part }), &[]);
+    }
+
     /// Whether Python has sent its next request, or closed the socket.
     pub fn is_cancelled(&self) -> bool {
         recv(&self.0, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).is_ok()
@@ -60,17 +64,6 @@ impl Channel {
         while !self.is_cancelled() {
             tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
-    }
-}
-
-impl Observer for Channel {
-    fn copied(&self, pairs: &[(usize, u64)]) {
-        // This fails only if the socket is closed, which cancels the request.
-        let _ = self.send(&json!({ "part": pairs }), &[]);
-    }
-
-    fn is_cancelled(&self) -> bool {
-        Channel::is_cancelled(self)
     }
 }
 

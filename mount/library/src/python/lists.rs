@@ -3,24 +3,26 @@
 //! Each path that fails is a part of the reply, and the others continue. Only an outage fails the request.
 
 use super::channel::Channel;
-use super::requests::describe_error;
-use crate::view::{split, unless_outage};
+use super::requests::encode;
+use crate::view::{is_virtual, split, unless_outage};
 use crate::writer::{self, Intent};
 use crate::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
 use anyhow::{bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_engines::arguments::in_order;
-use kfs_engines::job::Removal;
+use kfs_engines::job::{Change, Removal};
 use kfs_engines::remote::place::SHARED;
 use kfs_engines::remote::{Tree, VISITS_IN_FLIGHT, is_connection_failure, umask};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::upload::{Block, Overwrite};
+use kfs_engines::transfer::{Direction, Options, Transfer};
 use proto::chunk::CHUNK_BYTES;
 use serde_json::json;
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
@@ -123,6 +125,31 @@ impl Lists<'_> {
         })
     }
 
+    /// Copies each source to its target. A directory brings only the entries that other pairs name.
+    pub fn transfer(&self, direction: Direction, view: &View, mut pairs: Vec<Pair>) -> Result<()> {
+        let on_change = |change: Change<'_>| self.channel.report(&json!({ "copied": encode(change.path) }));
+        let options = Options { dereference: true, on_change: Some(&on_change), ..Options::default() };
+        let uploaders = &self.kfs.connection.uploaders;
+        let first = pairs.first().map(|(source, _)| source.clone());
+        self.run(first.as_ref(), async |home, failures| {
+            if direction != Direction::Get {
+                pairs.retain(|(_, target)| new_path(target).map_err(|error| failures.add(error.into())).is_ok());
+            }
+            let job = async {
+                if direction != Direction::Put {
+                    pairs = resolve_sources(view, home, pairs).await?;
+                }
+                let from = source_tree(view, home, &pairs).await?;
+                let mut transfer = Transfer::new(direction, home, uploaders, options, self.channel, failures);
+                transfer.from = &from;
+                transfer.pairs(pairs).await
+            };
+            let result = self.until_cancelled(job).await;
+            uploaders.remove_garbage().await;
+            result
+        })
+    }
+
     /// An outage's error names the `first` path, unless it has its own.
     fn run<T>(
         &self,
@@ -163,9 +190,36 @@ impl Reporter for Channel {
     fn notice(&self, _: String) {}
 
     fn failure(&self, error: &anyhow::Error) {
-        let described = describe_error(&Error::new(engine_kind(error), error));
-        // This fails only if the socket is closed, which cancels the request.
-        let _ = self.send(&json!({ "part": { "failed": described } }), &[]);
+        let local_number = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
+        self.report(&json!({ "failed": [format!("{:?}", engine_kind(error)), format!("{error:#}"), local_number] }));
+    }
+}
+
+/// Replaces the symlinks in the sources' directories, and drops `/Shared` and its owners, which only hold other sources.
+async fn resolve_sources(view: &View, home: &Tree, pairs: Vec<Pair>) -> anyhow::Result<Vec<Pair>> {
+    let resolve = async |dir: PathBuf| {
+        let real = match view.follow(home, dir.as_os_str()).await {
+            Err(error) if is_virtual(&error) => None,
+            // The transfer reports the sources that it cannot open.
+            found => Some(unless_outage(found)?.map_or_else(|| dir.clone(), |entry| entry.path.into())),
+        };
+        anyhow::Ok((dir, real))
+    };
+    let dirs = BTreeSet::from_iter(pairs.iter().filter_map(|(source, _)| source.parent().map(Path::to_owned)));
+    let dirs: BTreeMap<PathBuf, Option<PathBuf>> =
+        stream::iter(dirs).map(&resolve).buffer_unordered(VISITS_IN_FLIGHT).try_collect().await?;
+    let real_path = |source: &Path| Some(dirs[source.parent()?].as_ref()?.join(source.file_name()?));
+    let pairs = pairs.into_iter().filter(|(source, _)| dirs.get(source) != Some(&None));
+    Ok(pairs.map(|(source, target)| (real_path(&source).unwrap_or(source), target)).collect())
+}
+
+/// The tree from which to open all sources. A share has its own versions and snapshots.
+async fn source_tree(view: &View, home: &Tree, pairs: &[Pair]) -> anyhow::Result<Tree> {
+    let holds_all = |dir: &&Path| pairs.iter().all(|(source, _)| source.starts_with(dir));
+    let top = pairs.first().and_then(|(source, _)| source.ancestors().find(holds_all)).unwrap_or(Path::new("/"));
+    match view.tree(home, top.as_os_str()).await {
+        Err(error) if is_virtual(&error) => view.tree(home, "/".as_ref()).await,
+        tree => tree,
     }
 }
 

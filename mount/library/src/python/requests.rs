@@ -4,6 +4,7 @@ use super::channel::Channel;
 use super::lists::{Lists, Pair};
 use crate::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
 use kfs_engines::history::author;
+use kfs_engines::transfer::Direction;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
 use proto::message::ChangeKind;
 use serde::Deserialize;
@@ -53,12 +54,16 @@ enum Request {
         ranges: Vec<(RemotePath, i64, Option<i64>)>,
         at: At,
     },
-    /// Each part of the reply lists pairs that are copied. Python copies the others itself.
-    GetEach {
+    /// Whether `Get` and `Put` would have Python's rights on local files.
+    HasRights,
+    Get {
         pairs: Vec<(RemotePath, RemotePath)>,
         at: At,
     },
-    PutEach {
+    Put {
+        pairs: Vec<(RemotePath, RemotePath)>,
+    },
+    Copy {
         pairs: Vec<(RemotePath, RemotePath)>,
     },
     Versions {
@@ -68,7 +73,7 @@ enum Request {
         path: RemotePath,
         mode: u32,
     },
-    Copy {
+    CopyFile {
         path: RemotePath,
         to: RemotePath,
     },
@@ -178,9 +183,10 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 Err(error) => channel.send(&json!({ "part": [index, describe_error(&error)] }), &[]),
             })?;
         }
-        (Request::GetEach { .. } | Request::PutEach { .. }, _) if !has_rights_of_python() => {}
-        (Request::GetEach { pairs, at }, _) => view(at).get_each(&decode_pairs(pairs), channel)?,
-        (Request::PutEach { pairs }, _) => kfs.put_each(&decode_pairs(pairs), channel)?,
+        (Request::HasRights, _) => return Ok(has_rights_of_python().into()),
+        (Request::Get { pairs, at }, _) => lists.transfer(Direction::Get, &view(at), decode_pairs(pairs))?,
+        (Request::Put { pairs }, _) => lists.transfer(Direction::Put, &view(None), decode_pairs(pairs))?,
+        (Request::Copy { pairs }, _) => lists.transfer(Direction::Copy, &view(None), decode_pairs(pairs))?,
         (Request::Versions { path }, _) => {
             return Ok(Value::from_iter(kfs.versions(path.0)?.iter().map(|version| {
                 let (info, author) = (describe(&version.path, &version.metadata), version.author.as_ref());
@@ -188,7 +194,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             })));
         }
         (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
-        (Request::Copy { path, to }, _) => kfs.copy(path.0, to.0)?,
+        (Request::CopyFile { path, to }, _) => kfs.copy(path.0, to.0)?,
         (Request::Rename { pairs }, _) => lists.rename(&decode_pairs(pairs))?,
         (Request::Remove { paths, recursive: true }, _) => lists.remove_trees(&decode_paths(paths))?,
         (Request::Remove { paths, recursive: false }, _) => lists.remove(&decode_paths(paths))?,
@@ -262,7 +268,7 @@ fn describe(path: &Path, metadata: &Metadata) -> Value {
     json!([encode(path), kind, size, mode, seconds(*modified), format!("{content_id:032x}")])
 }
 
-pub fn describe_error(error: &Error) -> Value {
+fn describe_error(error: &Error) -> Value {
     json!([format!("{:?}", error.kind()), error.to_string()])
 }
 
@@ -270,7 +276,7 @@ fn seconds(time: SystemTime) -> f64 {
     time.duration_since(UNIX_EPOCH).map_or_else(|before| -before.duration().as_secs_f64(), |after| after.as_secs_f64())
 }
 
-fn encode(path: &Path) -> String {
+pub fn encode(path: &Path) -> String {
     path.as_os_str().as_bytes().iter().copied().map(char::from).collect()
 }
 
