@@ -6,6 +6,7 @@ mod folders;
 mod many_paths;
 mod paths;
 mod private_files;
+mod properties;
 mod rsync;
 mod small_files;
 mod tree_commands;
