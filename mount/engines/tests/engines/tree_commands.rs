@@ -55,6 +55,46 @@ fn reading_and_restoring_wait_per_level() {
     });
 }
 
+/// One file needs only its mode back, one its content, and one is an extra.
+#[test]
+fn a_write_during_a_restore_stays_unless_its_undo_state_has_it() {
+    with_cluster(async |near, far, _| {
+        let mut conflicts = [0; 3];
+        for (written, delay) in (0..3).flat_map(|written| (0..10).map(move |delay| (written, delay))) {
+            let top = format!("/{written}-{delay}");
+            let files = ["mode", "content", "extra"].map(|name| OsString::from(format!("{top}/{name}")));
+            let (top, file) = (OsStr::new(&top), &files[written]);
+            near.mkdir(top, false, 0o755).await?;
+            pipeline(files[..2].iter().map(|file| replace(near, file, b"old"))).await?;
+            let source = Source::new(near.session.mark_now().await?, near.resolve(top).await?);
+            pipeline(files[1..].iter().map(|file| replace(near, file, b"new"))).await?;
+            let change = AttrChange { mode: Some(0o700), ..AttrChange::default() };
+            near.call(top, Op::Upload(Upload::Setattr { ino: near.resolve(&files[0]).await?.ino, change })).await?;
+
+            let ino = near.resolve(file).await?.ino;
+            let append = async {
+                sleep_ms(delay * ROUND_TRIP_MS).await;
+                let write = near.session.sharing(ShareCall::Write { ino, offset: 3, plain: "more".into() }).await;
+                anyhow::Ok(write.is_ok() && near.linked_inode(file, ino).await?.is_some())
+            };
+            let target = Target { live: far, leftovers: &Leftovers::default(), reporter: &Silent };
+            let (restored, is_written) = tokio::join!(Box::pin(restore::run(target, top, source, Mode::Exact)), append);
+            let mut trees = vec![Tree::clone(near)];
+            match restored {
+                Ok(undo) => trees.extend(undo.map(|undo| near.at(undo))),
+                Err(error) => {
+                    assert!(format!("{error:#}").contains("it changed during the restore"), "{error:#}");
+                    conflicts[written] += 1;
+                }
+            }
+            let sizes = pipeline(trees.iter().map(async |tree| Ok(tree.find(file).await?.map(|it| it.size)))).await?;
+            assert!(!is_written? || sizes.contains(&Some(7)), "{file:?}");
+        }
+        assert!(!conflicts.contains(&0), "{conflicts:?}");
+        Ok(())
+    });
+}
+
 #[test]
 fn removing_and_purging_wait_per_level() {
     with_tree(async |near, far, _| {
