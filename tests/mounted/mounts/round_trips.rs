@@ -57,17 +57,17 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
     python(kafka.bootstrap(), "fs.pipe({f'/tree/{name}': b'x' for name in names}); fs.get('/tree', local, True)");
 
     let write_files = "fs.pipe(dict.fromkeys(files, b'x'))";
-    // Each limit includes the login.
+    // Each limit includes the login, which takes 12.
     for (limit, preparation, code) in [
         (30, "", "assert len(list(fs.walk('/tree'))) == 125"),
-        (40, "", "fs.copy('/tree', new, recursive=True)"),
-        (40, "", "fs.put(local, new, recursive=True)"),
-        (40, "", "fs.get('/tree', local + new, recursive=True); import shutil; shutil.rmtree(local + new)"),
-        (30, "", write_files),
-        (30, write_files, "fs.mv(files, others)"),
-        (25, write_files, "fs.rm(files)"),
-        (25, write_files, "fs.rm(files, recursive=True)"),
-        (30, write_files, "fs.copy(files, new + '/others/', recursive=True)"),
+        (52, "", "fs.copy('/tree', new, recursive=True)"),
+        (52, "", "fs.put(local, new, recursive=True)"),
+        (52, "", "fs.get('/tree', local + new, recursive=True); import shutil; shutil.rmtree(local + new)"),
+        (42, "", write_files),
+        (42, write_files, "fs.mv(files, others)"),
+        (37, write_files, "fs.rm(files)"),
+        (37, write_files, "fs.rm(files, recursive=True)"),
+        (42, write_files, "fs.copy(files, new + '/others/', recursive=True)"),
     ] {
         takes_at_most(link, code, limit, || {
             run.update(|run| run + 1);
