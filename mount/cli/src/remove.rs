@@ -84,7 +84,7 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
         while let Some(top) = found.next().await {
             tops.extend(failures.check(top)?.flatten());
         }
-        removal.run(tops, terminal, &failures).await?;
+        removal.run(home, tops, terminal, &failures).await?;
         failures.finish()?;
         if !filter.include.is_empty() && !has_removed.get() && !args.force {
             terminal.notice(NOTHING_INCLUDED.to_owned());

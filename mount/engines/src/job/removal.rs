@@ -26,7 +26,7 @@ impl Tree {
     pub async fn remove(&self, path: &OsStr, recursive: bool) -> Result<()> {
         let removal = Removal { recursive, ..Removal::default() };
         let failures = Failures::new(&Silent);
-        Box::pin(removal.run(vec![removal.find(self, path, 0).await?], &Silent, &failures)).await?;
+        Box::pin(removal.run(self, vec![removal.find(self, path, 0).await?], &Silent, &failures)).await?;
         failures.finish()
     }
 }
@@ -47,7 +47,13 @@ impl Removal<'_> {
         Ok(Top { path: path.into(), dir, target: Some(node), sources: Vec::new(), origin })
     }
 
-    pub async fn run(&self, mut tops: Vec<Top>, reporter: &dyn Reporter, failures: &Failures<'_>) -> Result<()> {
+    pub async fn run(
+        &self,
+        home: &Tree,
+        mut tops: Vec<Top>,
+        reporter: &dyn Reporter,
+        failures: &Failures<'_>,
+    ) -> Result<()> {
         let whole = || tops.iter().filter(|_| self.select.is_none());
         let roots = Vec::from_iter(whole().filter(|top| top.dir.is_none()).filter_map(|top| top.target.clone()));
         // A path in another's tree would be listed and named twice.
@@ -59,7 +65,7 @@ impl Removal<'_> {
         job.remove(&job.plan(tops, self).await?, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
             let reason = "only `kfs unshare --delete` removes a share's own path";
-            let members = root.tree.refuse_members(&root.path, root.attr.ino.namespace()).await;
+            let members = home.refuse_members(&root.path, root.attr.ino.namespace()).await;
             failures.check::<()>(members.and(Err(RemoteError::BadName { path: shown(&root.path), reason })))?;
         }
         Ok(())

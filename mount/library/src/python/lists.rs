@@ -119,7 +119,7 @@ impl Lists<'_> {
             let find = async |path: &PathBuf| failures.check(removal.find(home, path.as_os_str(), 0).await);
             self.until_cancelled(async {
                 let tops: Vec<_> = stream::iter(paths).map(&find).buffered(VISITS_IN_FLIGHT).try_collect().await?;
-                removal.run(tops.into_iter().flatten().collect(), self.channel, failures).await
+                removal.run(home, tops.into_iter().flatten().collect(), self.channel, failures).await
             })
             .await
         })
