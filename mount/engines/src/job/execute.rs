@@ -166,8 +166,12 @@ impl Run<'_> {
                 reporter.notice(format!("a real run would delete nothing: {excess}"));
                 Ok(())
             }
-            None if needs_consent && !settings.dry_run => {
+            None if needs_consent => {
                 let effect = format!("--delete removes {files} of the target's {total} files");
+                if settings.dry_run {
+                    reporter.notice(format!("a real run needs consent: {effect}"));
+                    return Ok(());
+                }
                 let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
                 reporter.confirm(effect, remedy).await.context("nothing was deleted")
             }
@@ -389,6 +393,12 @@ fn refusal(step: &Step, obstacle: Obstacle) -> Error {
     let path = shown(&step.path);
     let refusal = match obstacle {
         Obstacle::IsSpecial => return anyhow!("{path} is not a file; refusing to overwrite it"),
+        Obstacle::ShareLink => {
+            return anyhow!(
+                "{path} is a directory on one side and a link to a share on the other; exclude it, and name the share \
+                 in a command of its own"
+            );
+        }
         Obstacle::Differs => return RemoteError::Refused { path, refusal: Refusal::Exists }.into(),
         Obstacle::IsDirectory => Refusal::IsDirectory,
         Obstacle::NotDirectory => Refusal::NotDirectory,

@@ -1,7 +1,7 @@
 //! Lists and changes single entries, on the local disk or in the remote tree.
 
 use super::plan::{Attributes, Facts, Kind};
-use crate::remote::place::lookup;
+use crate::remote::place::{is_link_target, lookup, may_link_to_share};
 use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, names};
 use crate::report::{Reporter, Vanished};
 use anyhow::{Context, Result, bail, ensure};
@@ -35,8 +35,6 @@ pub struct Source {
     pub origin: usize,
     /// The command names it.
     pub is_named: bool,
-    /// See [`Facts::displaces`].
-    pub displaces: bool,
     /// The [`Node::identity`] of each directory above, if symlinks are followed.
     pub ancestors: Vec<(u64, u64)>,
 }
@@ -94,6 +92,12 @@ impl Node {
         }
     }
 
+    /// Whether this is a plain symlink to a share, such as the folder of a share that was given away.
+    pub(super) async fn links_to_share(&self) -> Result<bool, RemoteError> {
+        let Node::Remote(link) = self else { return Ok(false) };
+        Ok(may_link_to_share(&link.attr) && is_link_target(&link.tree.readlink(link.attr.ino).await?))
+    }
+
     pub fn place(&self) -> Place {
         self.entry().map_or(Place::Local, |entry| Place::Remote(entry.tree.clone(), entry.attr.ino))
     }
@@ -130,7 +134,6 @@ impl Node {
             bytes: attr.allocated,
             is_top: attr.ino == tree.root,
             is_expendable: true,
-            displaces: true,
         }
     }
 
@@ -180,7 +183,7 @@ impl Facts {
 
 impl Source {
     pub fn named(node: Node, path: &Path, origin: usize) -> Source {
-        Source { node, path: path.to_owned(), origin, is_named: true, displaces: true, ancestors: Vec::new() }
+        Source { node, path: path.to_owned(), origin, is_named: true, ancestors: Vec::new() }
     }
 
     pub fn child(&self, name: &OsStr, node: Node) -> Source {
@@ -313,7 +316,6 @@ fn local_facts(meta: &Metadata) -> Facts {
         is_top: false,
         // A copy has its source's earlier time, whereas an edit is no older than the file itself.
         is_expendable: matches!((meta.modified(), meta.created()), (Ok(modified), Ok(created)) if modified < created),
-        displaces: true,
     }
 }
 

@@ -22,8 +22,6 @@ pub struct Facts {
     pub is_top: bool,
     /// Replacing this target loses nothing: history keeps it, or nobody has edited it since it was copied.
     pub is_expendable: bool,
-    /// This source may displace a directory.
-    pub displaces: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +100,8 @@ pub enum Obstacle {
     NotDirectory,
     IsSpecial,
     Differs,
+    /// One side is a directory, and the other a link to a share that holds or should get its files.
+    ShareLink,
 }
 
 /// One path of a plan. A plan lists its steps depth first and by name.
@@ -148,7 +148,7 @@ impl Policy {
             _ if self.existing == Existing::Refuse => Action::Refuse(Obstacle::Differs),
             // A local symlink is never followed, because an earlier download may have made it.
             (true, false) if self.is_exact || is_local && target.kind == Kind::Symlink => Action::Replace,
-            _ if self.deletes() && source.displaces && (self.is_exact || !is_named) => Action::Displace,
+            _ if self.deletes() && (self.is_exact || !is_named) => Action::Displace,
             _ => Action::Refuse(Obstacle::of(target)),
         }
     }

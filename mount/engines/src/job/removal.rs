@@ -59,6 +59,8 @@ impl Removal<'_> {
         // A path in another's tree would be listed and named twice.
         let trees: HashSet<_> = whole().map(|top| top.path.clone()).collect();
         tops.retain(|top| !top.path.ancestors().skip(1).any(|above| trees.contains(above)));
+        let mut seen = HashSet::new();
+        tops.retain(|top| seen.insert(top.path.clone()));
 
         let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
         let job = Job { policy, settings: self.settings, reporter, failures };

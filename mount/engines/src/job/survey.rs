@@ -147,7 +147,7 @@ impl<'a, S: Selection> Survey<'a, S> {
             *node = node.clone().open().await?;
         }
         let target = pair.target.as_ref().map(Node::facts);
-        let (action, source) = match pair.sources.last() {
+        let (mut action, source) = match pair.sources.last() {
             Some(source) => {
                 let (action, facts) = source.unless_vanished(self.decide(&pair, source).await).await?;
                 (action, Some(facts))
@@ -155,6 +155,9 @@ impl<'a, S: Selection> Survey<'a, S> {
             None if fate == Some(Fate::Search) => (Action::Spare, None),
             None => (Action::Delete, None),
         };
+        if action == Action::Displace {
+            action = Box::pin(self.obstacle(&pair, folder.as_ref())).await?.map_or(action, Action::Refuse);
+        }
         let is_in_the_way = pair.is_in_the_way || action == Action::Displace;
         let ends = Ends { folder, dir: Rc::clone(&pair.dir), ..Ends::default() };
         let mut step = Step { path: pair.path.clone(), action, source, target, is_in_the_way, ends };
@@ -213,13 +216,24 @@ impl<'a, S: Selection> Survey<'a, S> {
             }
             _ => false,
         };
-        match (decide(is_equal), target) {
-            // What is spared as an extra is spared as an obstacle too.
-            (Action::Displace, Some(target)) if self.fate(pair) != Some(Fate::Delete) => {
-                Ok((Action::Refuse(Obstacle::of(&target)), facts))
-            }
-            (action, _) => Ok((action, facts)),
+        Ok((decide(is_equal), facts))
+    }
+
+    /// What keeps a mirror from displacing the target. `folder` is that target before it was opened.
+    async fn obstacle(&self, pair: &Pair, folder: Option<&Node>) -> Result<Option<Obstacle>> {
+        let Some((source, target)) = pair.sources.last().zip(pair.target.as_ref()) else { return Ok(None) };
+        if !self.job.policy.is_exact && (source.node.links_to_share().await? || target.links_to_share().await?) {
+            return Ok(Some(Obstacle::ShareLink));
         }
+        let has_members = match folder {
+            Some(Node::Folder(child)) => match child.refuse_members().await {
+                Err(RemoteError::HasMembers { .. }) => true,
+                checked => checked.map(|()| false)?,
+            },
+            _ => false,
+        };
+        // What is spared as an extra is spared as an obstacle too.
+        Ok((has_members || self.fate(pair) != Some(Fate::Delete)).then(|| Obstacle::of(&target.facts())))
     }
 
     /// Lists the sides that are directories, and pairs their entries.

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{Glob, GlobMatcher};
 use indicatif::ProgressBar;
 use proto::Name;
-use proto::message::{FileKind, Refusal};
+use proto::message::{FileKind, Listed, Refusal};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -69,7 +69,7 @@ impl Tree {
             };
             let mut found = vec![child(&path, literal)];
             if let Some(part) = part
-                && let names = self.names_in(&path).await?
+                && let names = self.names_in(&path, depth + 1 < parts.len()).await?
                 && !names.contains(literal.as_bytes())
             {
                 let matching = names.iter().filter(|name| part.matches(name));
@@ -89,12 +89,20 @@ impl Tree {
         }
     }
 
-    /// Empty unless `path` is a directory.
-    async fn names_in(&self, path: &OsStr) -> Result<BTreeSet<Vec<u8>>, RemoteError> {
+    /// Empty unless `path` is a directory. With `only_dirs`, a wildcard does not lead through a link to a share.
+    async fn names_in(&self, path: &OsStr, only_dirs: bool) -> Result<BTreeSet<Vec<u8>>, RemoteError> {
         let mut found = BTreeSet::new();
         match self.open(path).await {
             Ok(dir) if dir.is_dir() => {
-                dir.tree.scan(dir.attr.ino, |entry| _ = found.insert(entry.name.as_bytes().to_vec())).await?;
+                let mut entries = Vec::new();
+                let add = |entry: Listed| match entry.attr.kind {
+                    _ if !only_dirs => _ = found.insert(entry.name.as_bytes().to_vec()),
+                    FileKind::Dir | FileKind::Symlink => entries.push(entry),
+                    _ => {}
+                };
+                dir.tree.scan(dir.attr.ino, add).await?;
+                let dirs = dir.tree.classify(path, entries).await?.into_iter().filter(|(_, child)| child.is_dir());
+                found.extend(dirs.map(|(name, _)| name.as_bytes().to_vec()));
             }
             Err(RemoteError::OutsideShares { .. }) => {
                 if let Place::Directory(names) = self.place(path, &names(path)?).await? {

@@ -12,7 +12,6 @@ use super::stream::{Stream, followed};
 use super::{STANDARD, dir_of};
 use crate::job::plan::{Facts, Kind};
 use crate::job::{Extra, Fate, Node, Selection, Source};
-use crate::remote::place::{is_link_target, may_link_to_share};
 use crate::remote::{Child, Entry, RESTORE_PREFIX, is_generated, is_moved, is_temporary, pipeline, umask};
 use crate::report::Vanished;
 use anyhow::{Context, Result, bail, ensure};
@@ -199,12 +198,7 @@ impl Transfer<'_> {
         if is_followed && omits(entry.as_ref().is_ok_and(Entry::is_dir)) {
             return Ok(None);
         }
-        let entry = entry?;
-        // A link to a share does not displace the copy of that share's files.
-        let is_share = self.options.delete
-            && may_link_to_share(&entry.attr)
-            && is_link_target(&entry.tree.readlink(entry.attr.ino).await?);
-        Ok(self.admit(dir, name, entry.into())?.map(|source| Source { displaces: !is_share, ..source }))
+        self.admit(dir, name, entry?.into())
     }
 
     /// The checks that local and remote entries share. `None` if the entry is skipped.
@@ -283,7 +277,6 @@ impl Selection for Transfer<'_> {
     fn facts(&self, source: &Source) -> Result<Facts> {
         let (Source { path, node, .. }, mut facts) = (source, source.node.facts());
         facts.is_top |= source.is_named;
-        facts.displaces = source.displaces;
         if let Some(Entry { tree, attr, .. }) = node.entry() {
             if self.direction == Direction::Copy && self.options.delete && !tree.is_past() {
                 self.originals.borrow_mut().insert(attr.ino);

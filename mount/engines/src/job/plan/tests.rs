@@ -10,7 +10,6 @@ const FILE: Facts = Facts {
     bytes: 1,
     is_top: false,
     is_expendable: true,
-    displaces: true,
 };
 const NEWER: Facts = Facts { mtime: Time { secs: 10, nanos: 1 }, ..FILE };
 const DIR: Facts = Facts { kind: Kind::Dir, mode: 0o755, bytes: 0, ..FILE };
@@ -99,7 +98,6 @@ fn a_mirror_displaces_another_type_unless_the_command_names_it() {
         (GET, DIR, LINK, [Replace, Replace]),
         (MIRROR, FILE, DIR, [Displace, is_dir]),
         (MIRROR, DIR, FILE, [Displace, not_dir]),
-        (MIRROR, Facts { displaces: false, ..FILE }, DIR, [is_dir, is_dir]),
         (Policy { existing: Existing::Skip, ..MIRROR }, FILE, DIR, [Skip, Skip]),
         (RESTORE, FILE, DIR, [Displace, Displace]),
         (RESTORE, DIR, FILE, [Replace, Replace]),
