@@ -25,7 +25,7 @@ fn a_mirror_stays_out_of_shares_and_a_member_can_leave() {
     let body = r#"team=Shared/offerer/team; mkdir -p $T/source/own; test -d "$1/$team/sub"
         rsync -a --delete $T/source/ "$1/"; test "$(LC_ALL=C ls -A "$1" | xargs) $(ls "$1/$team")" = 'Shared own sub'
         fails 'not a share' kfs leave own; fails 'inside the share' kfs leave $team/sub
-        fails 'only offerer' kfs rekey $team; fails 'a share cannot be moved' kfs mv $team mine
+        fails 'only offerer' kfs rekey $team; fails 'a share cannot be moved' login kfs mv /$team /mine
         echo bye > $team/sub/note; kfs leave $team; kfs leave $team; test -z "$(kfs shares)"
         fails 'denied|No such' touch "$1/$team/late"; soon 'test ! -e Shared'"#;
     member.run(body, &[second.path()]);

@@ -12,9 +12,9 @@ fn the_givers_mount_and_commands_remove_only_her_link() {
             grep kept $top/team/plan
         done
         test "$(kfs shares --json | grep -c '"folder":null')" = 4
-        mkdir -p $T/new/team; fails 'link to a share' kfs put -rT --delete $T/new d
+        mkdir -p $T/new/team; fails 'link to a share' login kfs put -rT --delete $T/new /d
         login kfs rm -f --glob '/c/*/*'
-        rm -r a; rsync -r --delete $T/empty/ b/; kfs rm -r c; kfs put -rT --delete --yes $T/empty d
+        rm -r a; rsync -r --delete $T/empty/ b/; login kfs rm -r /c; login kfs put -rT --delete --yes $T/empty /d
         soon 'test "$(find a b c d | xargs)" = "b d"'"#;
     giver.run(body, &[]);
     assert_eq!(taker.run("cat Shared/linkgiver/{a,b,c,d}/plan", &[]), "kept\n".repeat(4));
@@ -24,7 +24,7 @@ fn the_givers_mount_and_commands_remove_only_her_link() {
 fn a_mirror_does_not_empty_a_folder_that_it_cannot_replace() {
     let [owner, _member] = ["clashowner", "clashmember"].map(User::new);
     let body = r#"mkdir -p top/team $T/new; echo kept >top/team/plan; kfs share top/team clashmember; touch $T/new/team
-        fails 'is a directory' kfs put -rT --delete --yes $T/new top; grep kept top/team/plan"#;
+        fails 'is a directory' login kfs put -rT --delete --yes $T/new /top; grep kept top/team/plan"#;
     owner.run(body, &[]);
 }
 
@@ -36,7 +36,7 @@ fn an_open_file_outlasts_a_transfer_and_a_transfer_back_returns_the_folder() {
     giver.run(body, &[]);
     taker.run("kfs share Shared/backgiver/team --transfer backgiver", &[]);
     let body = r#"soon 'test ! -L team'; test "$(xargs <team/log)" = 'before after'
-        fails 'with members' kfs rm -r team"#;
+        fails 'with members' login kfs rm -r /team"#;
     giver.run(body, &[]);
 }
 
