@@ -330,7 +330,7 @@ fn put_and_get_keep_times_and_existing_files_on_request() {
     user.kfs("get -r --no-clobber /t/d b").finish().unwrap();
     assert_eq!(user.kfs("get /t/d/f -").finish().unwrap().text() + &user.sh("cat b/d/{f,new}"), "1\n3\n2\n");
     user.sh("mkdir -p c/new");
-    user.fails("get /t/d/f /t/d/new c", "not a file");
+    user.fails("get /t/d/f /t/d/new c", "c/new: is a directory");
     assert_eq!(user.sh("cat c/f"), "1\n");
     for words in ["put no\x1b[31m /", "get /t/d/f no\x1b[31m/f", "get -r /t no\x1b[31m/d"] {
         user.fails(words, r"no\x1b[31m");

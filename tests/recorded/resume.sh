@@ -199,7 +199,8 @@ pins() {
     fails 'key of /Shared/anna/pinned has changed' with_other_pin bob '.share-anna-*' cat /Shared/anna/pinned/file
     bob rekey /Shared/anna/pinned
     test "$(bob cat /Shared/anna/pinned/file)" = pinned
-    test "$(folder_of anna anna/pinned)" = '"/pinned"'
+    # Anna has given the share away, so her folder is a link to it.
+    test "$(folder_of anna anna/pinned) $(anna cat /pinned/file)" = 'null pinned'
 }
 
 # Carl has pinned anna and listed his shares, so only a proof makes him an owner. He cannot check bob's.

@@ -163,9 +163,9 @@ fn losing_a_linked_share_deletes_nothing_and_stops_no_other_path() {
     owner.output("share /s sync-leaver --rw");
     eventually("the upload", || owner.output("ls /s") == "file\nnew\n");
 
-    // A member's link stays like a folder, so that a directory that is made again still reaches the others.
+    // A member's deletion removes only the link, as it does in a mount.
     member.sync(&["b"]);
     member.sh("rm -r b/team");
     member.output("sync b --once --allow-deletes");
-    assert_eq!(member.sh("ls b/team") + &owner.output("ls /s"), "");
+    assert_eq!(member.output("ls /s") + &owner.output("ls /s"), "own\nfile\nnew\n");
 }

@@ -147,7 +147,6 @@ differs was-dir remote-only was-dir/f differs was-file local-only was-file/f"
     fails 'nothing was deleted' limited put -rT --delete --exclude new src /put
     exits 2 limited compare src /put
     rmdir src/closed
-    k rm -r /put/closed
     fails 'nothing was deleted' k get -r --delete /absent /src/sub get
     fails 'name both' k put -r --delete src
     fails 'is empty' k put -rT --delete src ''

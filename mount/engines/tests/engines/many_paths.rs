@@ -74,7 +74,7 @@ fn a_repeated_mv_replaces_nothing_in_its_copy() {
         let sources = [OsString::from("/from")];
         let to = format!("{TEAM}/to");
         let is_started = async {
-            while near.kind_at(to.as_ref()).await?.is_none() {
+            while near.kind_at(&numbered(&to)[0]).await?.is_none() {
                 sleep_ms(ROUND_TRIP_MS / 4).await;
             }
             anyhow::Ok(())
