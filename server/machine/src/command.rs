@@ -3,7 +3,7 @@
 //! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
 //! modifier always fits its operation.
 
-use super::features::{Feature, is_understood};
+use super::features::is_understood;
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
@@ -246,11 +246,7 @@ impl ClientRequest {
 
 impl DecodedRequest {
     pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<DecodedRequest, Refusal> {
-        // An older server cannot decode a layout anywhere in the request, and replicas must agree.
-        let mut ops = std::iter::once(&request.op).chain(request.then.iter().map(|later| &later.op));
-        let is_newer_view =
-            !Feature::Layouts.is_in(version) && ops.any(|op| matches!(op, Op::View(View::Layout { .. })));
-        if is_newer_view || extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
+        if !is_understood(&request, extension.as_ref(), version) {
             return Err(Refusal::NotUnderstood);
         }
         let Request { op, acked, time, local, then, seen, done_in } = request;

@@ -3,7 +3,9 @@
 //! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
 //! version never changes. Only the machine asks about features, because every log starts at version 1.
 
-use proto::message::{Extension, InitialContent, PathLookup, Preflight, Relative, Relocate, ShareHandover};
+use proto::message::{
+    Extension, InitialContent, Op, PathLookup, Preflight, Relative, Relocate, Request, ShareHandover, View,
+};
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
 pub const MACHINE_VERSION: u32 = 8;
@@ -169,9 +171,15 @@ impl Feature {
     }
 }
 
-/// Whether a state machine at `version` can decode `extension`.
-pub fn is_understood(extension: &Extension, version: u32) -> bool {
-    let since = match extension {
+/// Whether a state machine at `version` can decode the request and its extension.
+pub fn is_understood(request: &Request, extension: Option<&Extension>, version: u32) -> bool {
+    let mut ops = std::iter::once(&request.op).chain(request.then.iter().map(|later| &later.op));
+    let is_known = |op: &Op| !matches!(op, Op::View(View::Layout { .. })) || Feature::Layouts.is_in(version);
+    ops.all(is_known) && extension.is_none_or(|extension| version >= first_version_with(extension))
+}
+
+fn first_version_with(extension: &Extension) -> u32 {
+    match extension {
         Extension::Feed(call) => call.machine_version(),
         Extension::History(call) => call.machine_version(),
         Extension::Account(call) => call.machine_version(),
@@ -186,6 +194,5 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Open => Feature::OpeningLookups.since(),
         Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),
-    };
-    version >= since
+    }
 }
