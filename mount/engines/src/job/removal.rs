@@ -66,9 +66,15 @@ impl Removal<'_> {
         let job = Job { policy, settings: self.settings, reporter, failures };
         job.remove(&job.plan(tops, self).await?, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
-            let reason = "only `kfs unshare --delete` removes a share's own path";
-            let members = home.refuse_members(&root.path, root.attr.ino.namespace()).await;
-            failures.check::<()>(members.and(Err(RemoteError::BadName { path: shown(&root.path), reason })))?;
+            let shares = home.session.shares().await.map_err(RemoteError::call(&root.path))?;
+            let share = shares.iter().find(|share| share.namespace == root.attr.ino.namespace());
+            let path = shown(&root.path);
+            failures.check::<()>(Err(match share.is_some_and(|share| !share.members.is_empty()) {
+                true => RemoteError::HasMembers { path },
+                false => {
+                    RemoteError::BadName { path, reason: "only `kfs unshare --delete` removes a share's own path" }
+                }
+            }))?;
         }
         Ok(())
     }

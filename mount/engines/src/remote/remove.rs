@@ -16,7 +16,7 @@ impl Tree {
     }
 
     /// The server checks this only for the shares in the home's partition.
-    pub(crate) async fn refuse_members(&self, path: &OsStr, id: NamespaceId) -> Result<(), RemoteError> {
+    async fn refuse_members(&self, path: &OsStr, id: NamespaceId) -> Result<(), RemoteError> {
         let shares = Box::pin(self.session.shares()).await.map_err(RemoteError::call(path))?;
         match shares.iter().any(|share| share.namespace == id && share.keeps_folder()) {
             true => Err(RemoteError::HasMembers { path: shown(path) }),
