@@ -22,7 +22,7 @@ const SHARE: &str = "/Shared/alice/team";
 #[test]
 fn mv_of_many_files_costs_as_much_as_one() {
     with_cluster(async |near, far, _| {
-        for (top, round_trips) in [("/home", 3), (TEAM, 5)] {
+        for (top, round_trips) in [("/own", 3), (TEAM, 5)] {
             let sources = write_files(near, &format!("{top}/from")).await?;
             let to = format!("{top}/to");
             far.mkdir(to.as_ref(), true, 0o755).await?;
@@ -30,11 +30,11 @@ fn mv_of_many_files_costs_as_much_as_one() {
             assert_eq!(cat(near, &numbered(&to)).await?, numbers());
             assert!(near.open(format!("{top}/from").as_ref()).await?.children().await?.is_empty());
         }
-        assert_eq!(within(25, "mv into a share", mv(far, &numbered("/home/to"), TEAM)).await?, [""; COUNT]);
+        assert_eq!(within(25, "mv into a share", mv(far, &numbered("/own/to"), TEAM)).await?, [""; COUNT]);
         assert_eq!(cat(near, &numbered(TEAM)).await?, numbers());
-        assert!(near.open("/home/to".as_ref()).await?.children().await?.is_empty());
-        assert_eq!(within(25, "mv out of a share", mv(far, &numbered(SHARE), "/home/to")).await?, [""; COUNT]);
-        assert_eq!(cat(near, &numbered("/home/to")).await?, numbers());
+        assert!(near.open("/own/to".as_ref()).await?.children().await?.is_empty());
+        assert_eq!(within(25, "mv out of a share", mv(far, &numbered(SHARE), "/own/to")).await?, [""; COUNT]);
+        assert_eq!(cat(near, &numbered("/own/to")).await?, numbers());
         Ok(())
     });
 }
