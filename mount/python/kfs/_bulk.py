@@ -4,16 +4,14 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from ._child import is_locked_by_caller
 from ._errors import is_connection_failure
 
-_T = TypeVar("_T")
 _MAX_THREADS = 32
 
 
-def run_all(work: Callable[[_T], object], items: Sequence[_T], stop: threading.Event | None = None) -> None:
+def run_all[T](work: Callable[[T], object], items: Sequence[T], stop: threading.Event | None = None) -> None:
     """Raises the first error. It or Ctrl-C sets `stop`, after which no item starts."""
     count = min(len(items), _MAX_THREADS) if len(items) > 1 and not is_locked_by_caller() else 0
     _run_on_threads(work, items, count, stop or threading.Event())
@@ -34,7 +32,7 @@ class Failures:
         self.errors: list[OSError] = []
         self.stop = threading.Event()
 
-    def attempt(self, work: Callable[[_T], object], item: _T) -> bool:
+    def attempt[T](self, work: Callable[[T], object], item: T) -> bool:
         try:
             work(item)
         except OSError as error:
@@ -44,10 +42,10 @@ class Failures:
             return False
         return True
 
-    def run_all(self, work: Callable[[_T], object], items: Sequence[_T]) -> None:
+    def run_all[T](self, work: Callable[[T], object], items: Sequence[T]) -> None:
         run_all(lambda item: self.attempt(work, item), items, self.stop)
 
-    def __enter__(self) -> "Failures":
+    def __enter__(self) -> Failures:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
@@ -60,7 +58,7 @@ class Failures:
         raise type(first)(first.errno, "\n".join(lines)) from first
 
 
-def _run_on_threads(work: Callable[[_T], object], items: Sequence[_T], count: int, stop: threading.Event) -> None:
+def _run_on_threads[T](work: Callable[[T], object], items: Sequence[T], count: int, stop: threading.Event) -> None:
     """Uses the caller's thread if no other can start. An executor would refuse all work once the main thread ends."""
     waiting = iter(items)
     errors: list[BaseException] = []

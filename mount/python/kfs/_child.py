@@ -43,7 +43,7 @@ class Login:
     variables: tuple[tuple[str, str], ...]
 
     @classmethod
-    def capture(cls, flags: list[str]) -> "Login":
+    def capture(cls, flags: list[str]) -> Login:
         return cls(tuple(flags), tuple(sorted(item for item in os.environ.items() if _is_setting(item[0]))))
 
 
@@ -228,7 +228,7 @@ def _close_socket(end: socket.socket) -> None:
     end.close()
 
 
-def _stop(process: "subprocess.Popen[bytes]", control: socket.socket, owner: int) -> None:
+def _stop(process: subprocess.Popen[bytes], control: socket.socket, owner: int) -> None:
     if os.getpid() != owner:
         return
     _close_socket(control)
@@ -262,9 +262,9 @@ def _after_fork() -> None:
 
 # Held across a fork, so that `_sockets` has every socket. A signal handler or a finalizer can enter it again.
 _lock = threading.RLock()
-_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
-_children: "weakref.WeakValueDictionary[Login, _Child]" = weakref.WeakValueDictionary()
-_started: "weakref.WeakSet[_Child]" = weakref.WeakSet()
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+_children: weakref.WeakValueDictionary[Login, _Child] = weakref.WeakValueDictionary()
+_started: weakref.WeakSet[_Child] = weakref.WeakSet()
 # Keeps the children without an open channel alive.
 _recent: deque[_Child] = deque(maxlen=_MAX_IDLE_CHILDREN)
 os.register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_after_fork)

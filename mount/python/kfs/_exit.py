@@ -81,8 +81,8 @@ def flush_wrappers(file: object) -> None:
             # It may be closed, or its file may have failed, which closing the file reports.
             with contextlib.suppress(OSError, ValueError):
                 wrapper.flush()
-                # Since 3.14, its finalizer fails on an import during the exit.
-                if isinstance(wrapper, gzip.GzipFile) and sys.version_info >= (3, 14):
+                # Its finalizer fails on an import during the exit.
+                if isinstance(wrapper, gzip.GzipFile):
                     wrapper.close()
 
 

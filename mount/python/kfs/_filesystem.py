@@ -117,7 +117,7 @@ class KfsFileSystem(AbstractFileSystem):
 
     # History
 
-    def at(self, when: When) -> "KfsFileSystem":
+    def at(self, when: When) -> KfsFileSystem:
         """The read-only tree at a time, a version id or a snapshot. A relative time counts from this call."""
         past = type(self)(**{**self.storage_options, "at": when})
         past._login = self._login

@@ -53,7 +53,7 @@ class FinishedFiles(Iterator[FinishedFile]):
         self._ready.clear()
         self._channel.close()
 
-    def __enter__(self) -> "FinishedFiles":
+    def __enter__(self) -> FinishedFiles:
         return self
 
     def __exit__(self, *error: object) -> None:

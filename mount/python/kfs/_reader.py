@@ -159,7 +159,7 @@ class _Download(io.RawIOBase):
         changed = FileChangedError(errno.ESTALE, f"{self._path}: changed since it was opened; open it again")
         try:
             channel, info = self._open()
-        except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+        except FileNotFoundError, IsADirectoryError, NotADirectoryError:
             raise changed from None
         if info["content_id"] != self.info["content_id"]:
             channel.close()

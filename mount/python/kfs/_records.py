@@ -2,7 +2,7 @@
 
 import os
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Literal, TypedDict
 
 from fsspec.utils import stringify_path
@@ -71,7 +71,7 @@ def decode_info(fields: list[Any]) -> Info:
 
 
 def decode_time(seconds: float) -> datetime:
-    return datetime.fromtimestamp(seconds, timezone.utc)
+    return datetime.fromtimestamp(seconds, UTC)
 
 
 def decode_author(fields: dict[str, Any] | None) -> Author | None:

@@ -6,14 +6,12 @@ import posixpath
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import TypeVar
 
 from ._bulk import run_all
 from ._child import Channel, Login, call
 from ._errors import is_connection_failure
 from ._records import At, Info, decode_info, encode_path
 
-_T = TypeVar("_T")
 MISSING = (FileNotFoundError, NotADirectoryError)
 
 
@@ -84,7 +82,7 @@ class Tree:
                 entries += self.walk(link["name"], rest)
         return entries
 
-    def following(self, path: str, use: Callable[[str], _T]) -> _T:
+    def following[T](self, path: str, use: Callable[[str], T]) -> T:
         """Calls `use` again with the real path if a symlink is in its way. So other paths cost no round trip."""
         try:
             return use(path)

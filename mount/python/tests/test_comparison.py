@@ -33,7 +33,6 @@ from support import run
 
 pytestmark = [
     pytest.mark.ci,
-    pytest.mark.skipif(sys.version_info < (3, 11), reason="zarr 3 needs Python 3.11"),
     pytest.mark.filterwarnings("error::kfs.DiscardedWarning", "ignore:Consolidated metadata"),
 ]
 JOBS = []

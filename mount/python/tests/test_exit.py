@@ -80,8 +80,6 @@ def test_exceptions_keep_the_old_content_of_unclosed_files(fs, top):
     top = sys.argv[1]
     def fail():
         files = write(top)
-        # In Python 3.12, gzip refers to itself, which hides the exception from its file's finalizer.
-        sys.version_info[:2] == (3, 12) and files[4].fileobj.discard()
         raise KeyError
     try:
         fail()

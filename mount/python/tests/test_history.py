@@ -2,7 +2,7 @@
 
 import errno
 import pickle
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import fsspec
 import pytest
@@ -45,7 +45,7 @@ def test_a_snapshot_is_a_read_only_tree(fs, top, tmp_path):
 @pytest.mark.parametrize("is_relative", [False, True])
 def test_a_time_keeps_its_meaning_in_a_pickle(fs, top, is_relative):
     fs.pipe(f"{top}/file", b"old")
-    past = fs.at("now" if is_relative else datetime.now(timezone.utc))
+    past = fs.at("now" if is_relative else datetime.now(UTC))
     fs.pipe(f"{top}/file", b"new")
     assert past.cat(f"{top}/file") == pickle.loads(pickle.dumps(past)).cat(f"{top}/file") == b"old"
     assert past != fs.at("now")
