@@ -28,7 +28,7 @@ need_packages() {
 
 need_build_tools() {
     if ! command -v cargo >/dev/null; then
-        echo "cargo was not found. Install Rust 1.94 or newer from https://rustup.rs and try again." >&2
+        echo "cargo was not found. Install Rust 1.100 or newer from https://rustup.rs and try again." >&2
         exit 1
     fi
     need_packages gcc g++ libc6-dev make perl pkg-config libssl-dev zlib1g-dev fuse3
@@ -72,12 +72,12 @@ use_bundled_libraries() {
 }
 
 # Sets `portable_toolchain` to a directory with conda-forge's GCC and glibc 2.28, and installs those if necessary.
-# With the argument aarch64, it is the cross compiler, together with a Rust that has its library for ARM.
+# With the argument aarch64, it is the cross compiler, for which conda-forge has no GCC 16.
 need_portable_toolchain() {
-    local packages=(sysroot_linux-64=2.28 gxx_impl_linux-64=14)
+    local packages=(sysroot_linux-64=2.28 gxx_impl_linux-64=16)
     portable_toolchain=$PWD/target/portable/toolchain
     if [ "${1:-}" = aarch64 ]; then
-        packages=(sysroot_linux-aarch64=2.28 gxx_impl_linux-aarch64=14 {rust,rust-std-aarch64-unknown-linux-gnu}=1.94)
+        packages=(sysroot_linux-aarch64=2.28 gxx_impl_linux-aarch64=15)
         portable_toolchain+=-aarch64
     fi
     [ ! -e "$portable_toolchain/complete" ] || return 0
@@ -91,6 +91,12 @@ need_portable_toolchain() {
     # This GCC would add its own directory to each program's run path.
     sed -i 's/%{!static:-rpath [^}]*}//' "$portable_toolchain"/lib/gcc/*/*/specs
     touch "$portable_toolchain/complete"
+}
+
+# Installs Rust's standard library for ARM. Fails if that is impossible.
+need_arm_target() {
+    [ -d "$(rustc --print target-libdir --target aarch64-unknown-linux-gnu)" ] ||
+        rustup target add aarch64-unknown-linux-gnu </dev/null
 }
 
 # Sets `emulator` to a command that runs ARM programs with glibc 2.28.
@@ -150,8 +156,8 @@ need_minio() {
 need_virtual_environment() {
     if ! "$1/bin/python" -m pip --version &>/dev/null; then
         python3 -c 'import ensurepip' 2>/dev/null || need_packages python3 python3-venv
-        if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'; then
-            echo "SKIPPED: the Python package needs python3 in version 3.10 or newer." >&2
+        if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
+            echo "SKIPPED: the Python package needs python3 in version 3.14 or newer." >&2
             return 77
         fi
         python3 -m venv --clear "$1" || return

@@ -26,7 +26,7 @@ pub const PASSWORD: &str = "a password for the broker";
 
 const START_BOUND: Duration = Duration::from_secs(90);
 const STOP_BOUND: Duration = Duration::from_secs(30);
-const INSTALL: &str = "install both with `apt-get install -y openjdk-17-jre-headless maven`";
+const INSTALL: &str = "install Java 25 and Maven 3.10";
 
 /// Selects the newest Kafka 4.x and a console logger.
 const POM: &str = include_str!("kafka/pom.xml");

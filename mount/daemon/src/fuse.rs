@@ -81,7 +81,7 @@ macro_rules! impl_reply {
 }
 
 impl_reply!(ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry);
-impl_reply!(ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr);
+impl_reply!(ReplyCopyFileRange, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr);
 
 struct KfsFuse {
     router: Arc<Router>,

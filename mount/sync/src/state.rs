@@ -131,7 +131,7 @@ impl State {
     }
 
     pub fn load<T: DeserializeOwned + Default>(&mut self, note: Note) -> Result<T> {
-        let row = self.read()?.open_table(NOTES)?.get(note as u8)?;
+        let row = self.read()?.open_table(NOTES)?.get_owned(note as u8)?;
         row.map_or_else(|| Ok(T::default()), |row| proto::msgpack::decode(row.value()).context(DAMAGED))
     }
 

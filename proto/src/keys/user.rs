@@ -259,9 +259,15 @@ fn hpke_seal(
     plain: &[u8],
 ) -> Result<Vec<u8>, KeyError> {
     let recipient = recipient.for_hpke()?;
-    let (encapped, text) =
-        hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, _, _>(mode, &recipient, info, plain, &[], &mut Source)
-            .map_err(|_| KeyError::PublicKey)?;
+    let (encapped, text) = hpke::single_shot_seal_with_rng::<ChaCha20Poly1305, HkdfSha256, _>(
+        mode,
+        &recipient,
+        info,
+        plain,
+        &[],
+        &mut Source,
+    )
+    .map_err(|_| KeyError::PublicKey)?;
     Ok([encapped.to_bytes().to_vec(), text].concat())
 }
 

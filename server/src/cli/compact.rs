@@ -35,7 +35,9 @@ pub(super) fn run(directory: &Directory) -> Result<()> {
         PartitionStore::open(&data.state(), number, cluster.id().0, CACHE_BYTES, &disk)?.0.compact()?;
     }
     if index.exists() {
-        let compact = || -> Result<bool, redb::Error> { Ok(disk.database(&index, CACHE_BYTES)?.compact()?) };
+        let compact = || -> Result<bool, redb::Error> {
+            Ok(disk.database(&index, CACHE_BYTES)?.compact(redb::CompactionMode::Balanced)?)
+        };
         compact().with_context(|| format!("cannot compact {index:?}; run `kfs-server check`"))?;
     }
     Ok(outln!("compacted the databases from {before} to {}", format_bytes(size(), " bytes"))?)

@@ -103,7 +103,7 @@ fn wait_for_end(runtime: &Runtime, server: Server, kafka: &KafkaSettings) -> any
 
 /// Does nothing unless systemd started the server.
 fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(false, &[state]) {
+    if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!("cannot notify systemd: {error}; check NOTIFY_SOCKET");
     }
 }

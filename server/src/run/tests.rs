@@ -520,7 +520,7 @@ async fn the_epoch_is_found_in_a_log_that_is_trimmed_meanwhile() {
         let left = AtomicU32::new(trims);
         let log = Altered::new(Arc::new(fixture.log.clone())).tells(move |log, topic, partition| {
             let bounds = log.bounds(topic, partition)?;
-            if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
+            if left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok() {
                 log.trim(topic, partition, bounds.0 + 1)?;
             }
             Ok(bounds)

@@ -18,7 +18,7 @@ use kfs_machine::kv::Kv;
 use overlay::{Gaps, Overlay, merge};
 use proto::Epoch;
 use proto::planted::{Bug, planted};
-use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase, TableDefinition};
+use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -192,9 +192,9 @@ impl PartitionStore {
     }
 
     fn stored(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        let found = self.base.as_ref()?.get(key);
+        let found = self.base.as_ref()?.get(key).map(|value| value.map(|v| v.value().to_vec()));
         match found {
-            Ok(value) => value.map(|v| v.value().to_vec()),
+            Ok(value) => value,
             Err(error) => {
                 self.fail(error.into());
                 None
@@ -238,15 +238,9 @@ impl Kv for PartitionStore {
         if start >= to {
             return;
         }
-        let stored = match self.base.as_ref().map(|base| base.range::<&[u8]>(start..to)).transpose() {
-            Ok(stored) => stored,
-            Err(error) => {
-                self.fail(error.into());
-                return;
-            }
-        };
+        let stored = self.base.as_ref().map(|base| base.range(start..to)).transpose();
         let frozen = self.frozen.as_deref();
-        match merge(&self.changed, frozen, stored, start, to, visit) {
+        match stored.and_then(|stored| merge(&self.changed, frozen, stored, start, to, visit)) {
             Ok(Some(first)) => self.gaps.add(from, first),
             Ok(None) => {}
             Err(error) => self.fail(error.into()),

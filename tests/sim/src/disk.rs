@@ -9,7 +9,7 @@ use super::rng::Rng;
 use kfs_base::mutex::lock;
 use proto::message::DiskSpace;
 use proto::simulation::Node;
-use redb::{Database, DatabaseError, StorageBackend};
+use redb::{BackendError, Database, DatabaseError, StorageBackend};
 use server::storage::disk::{Databases, Disk};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -311,14 +311,14 @@ impl Opened {
 }
 
 impl StorageBackend for Opened {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(lock(&self.file.0).now.bytes)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let content = lock(&self.file.0);
         if offset + out.len() as u64 > content.now.bytes {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         for (page, from, range) in pages_of(offset, out.len()) {
             match content.now.pages.get(&page) {
@@ -329,7 +329,7 @@ impl StorageBackend for Opened {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let Some(mut content) = self.content() else { return Ok(()) };
         if len > content.now.bytes {
             self.disk.faults.check_space()?;
@@ -342,7 +342,7 @@ impl StorageBackend for Opened {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
         self.disk.faults.check_io()?;
@@ -360,7 +360,7 @@ impl StorageBackend for Opened {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
         self.disk.faults.check_io()?;

@@ -5,7 +5,8 @@ use super::credentials::{group_check, setid_check};
 use super::notify::HELPER_HANDLE;
 use super::{KfsFuse, routed};
 use fuser::{
-    Errno, FileHandle, INodeNo, OpenFlags, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite, Request, WriteFlags,
+    Errno, FileHandle, INodeNo, OpenFlags, ReplyCopyFileRange, ReplyData, ReplyEmpty, ReplyLseek, ReplyWrite, Request,
+    Whence, WriteFlags,
 };
 use futures_util::TryFutureExt;
 use kfs_fs::error::FsError;
@@ -111,22 +112,20 @@ impl KfsFuse {
         self.run_call("fallocate", reply, work, |reply, ()| reply.ok());
     }
 
-    /// Finds the next data or hole. The kernel sends only `SEEK_DATA` and `SEEK_HOLE`.
+    /// Finds the next data or hole.
     pub(super) fn on_lseek(
         &self,
         req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let what = match whence {
-            libc::SEEK_DATA => Seek::Data,
-            libc::SEEK_HOLE => Seek::Hole,
-            _ => return reply.error(Errno::EINVAL),
+            Whence::Data => Seek::Data,
+            Whence::Hole => Seek::Hole,
         };
-        let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
         if is_past(ino.0) {
             return self.lseek_past(req, (ino.0, fh.0), offset, what, reply);
         }
@@ -142,20 +141,15 @@ impl KfsFuse {
         (ino_in, fh_in, offset_in): (INodeNo, FileHandle, u64),
         (ino_out, fh_out, offset_out): (INodeNo, FileHandle, u64),
         len: u64,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let fs = routed!(reply, self.router.writable_from(ino_in.0, ino_out.0));
-        // The reply's byte count has 32 bits.
-        let len = len.min(u64::from(u32::MAX));
         let (wait_limit, keeps_setid) = (self.wait_limit(&fs, req, Kind::Ordinary), setid_check(req));
         let is_in_group = group_check(req);
         let work = async move {
             fs.attributes().disarm(ino_out.0, keeps_setid, is_in_group, &wait_limit).await?;
             fs.files().copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &wait_limit).await
         };
-        // The requested length was capped at `u32::MAX`.
-        self.run_call("copy_file_range", reply, work, |reply, len| {
-            reply.written(u32::try_from(len).unwrap_or(u32::MAX))
-        });
+        self.run_call("copy_file_range", reply, work, ReplyCopyFileRange::copied);
     }
 }

@@ -3,8 +3,8 @@
 
 use super::inodes::InodeNumbers;
 use fuser::{
-    Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek,
-    ReplyXattr, TimeOrNow,
+    Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, LockType, Mode, ReplyEmpty, ReplyEntry, ReplyLock,
+    ReplyLseek, ReplyXattr, TimeOrNow,
 };
 use kfs_client::CallError;
 use kfs_fs::error::FsError;
@@ -58,17 +58,17 @@ pub(super) fn route_errno(error: RouteError) -> Errno {
 }
 
 /// The mode that a lock call requests; `None` for an unlock.
-pub(super) fn lock_mode(typ: i32) -> Option<LockMode> {
+pub(super) fn lock_mode(typ: LockType) -> Option<LockMode> {
     match typ {
-        libc::F_RDLCK => Some(LockMode::Shared),
-        libc::F_WRLCK => Some(LockMode::Exclusive),
-        _ => None,
+        LockType::Read => Some(LockMode::Shared),
+        LockType::Write => Some(LockMode::Exclusive),
+        LockType::Unlock => None,
     }
 }
 
 pub(super) fn lock_reply(reply: ReplyLock, holder: Option<LockHolder>) {
-    let Some(LockHolder { range, mode, pid }) = holder else { return reply.locked(0, 0, libc::F_UNLCK, 0) };
-    let typ = if mode == LockMode::Shared { libc::F_RDLCK } else { libc::F_WRLCK };
+    let Some(LockHolder { range, mode, pid }) = holder else { return reply.locked(0, 0, LockType::Unlock, 0) };
+    let typ = if mode == LockMode::Shared { LockType::Read } else { LockType::Write };
     reply.locked(range.start, range.end, typ, pid);
 }
 
@@ -89,8 +89,7 @@ pub(super) fn xattr_reply(reply: ReplyXattr, value: &[u8], size: u32) {
 
 pub(super) fn seek_reply(reply: ReplyLseek, found: Option<u64>) {
     match found {
-        // File offsets always fit an `i64`.
-        Some(offset) => reply.offset(i64::try_from(offset).unwrap_or(i64::MAX)),
+        Some(offset) => reply.offset(offset),
         None => reply.error(Errno::ENXIO),
     }
 }
@@ -171,14 +170,18 @@ pub(super) fn set_time(at: TimeOrNow) -> SetTime {
     }
 }
 
-pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Some(FileKind::File),
-        libc::S_IFIFO => Some(FileKind::Fifo),
-        libc::S_IFSOCK => Some(FileKind::Socket),
-        libc::S_IFCHR => Some(FileKind::CharDevice),
-        libc::S_IFBLK => Some(FileKind::BlockDevice),
-        _ => None,
+pub(super) fn mode_bits(mode: Mode) -> u32 {
+    mode.bits().into()
+}
+
+pub(super) fn node_kind(kind: FileType) -> Option<FileKind> {
+    match kind {
+        FileType::RegularFile => Some(FileKind::File),
+        FileType::NamedPipe => Some(FileKind::Fifo),
+        FileType::Socket => Some(FileKind::Socket),
+        FileType::CharDevice => Some(FileKind::CharDevice),
+        FileType::BlockDevice => Some(FileKind::BlockDevice),
+        FileType::Directory | FileType::Symlink => None,
     }
 }
 

@@ -59,7 +59,7 @@ impl KfsFuse {
                 let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
                 let attr_ttl = entry.stat.as_ref().zip(past_ttl).map_or(ttl, |(stat, ttl)| past_attr_ttl(stat, ttl));
                 let (name, generation) = (OsStr::from_bytes(&entry.name), Generation(router.generation(entry.ino)));
-                if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, generation) {
+                if reply.add_with_ttls(entry.offset, name, &attr_ttl, &ttl, &attr, generation) {
                     break;
                 }
             }

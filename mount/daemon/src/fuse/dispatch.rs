@@ -1,19 +1,19 @@
 //! Receives every FUSE callback, maps its inode numbers to those of the filesystem, and passes it to its handler.
 
 use super::KfsFuse;
-use super::convert::set_time;
+use super::convert::{lock_mode, mode_bits, set_time};
 use fuser::{
-    AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, INodeNo, IoctlFlags, KernelConfig, LockOwner,
-    OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
-    ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyBmap, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
+    RequestId, SecurityContext, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 use kfs_fs::{LockCall, SetAttr};
 use proto::message::{LockKind, LockRange};
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 impl Filesystem for KfsFuse {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -39,7 +39,7 @@ impl Filesystem for KfsFuse {
     }
 
     /// Replies `ENOSYS`, so that the kernel uses `getattr`. fuser's default does the same, but logs a warning.
-    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: StatxMask, reply: ReplyStatx) {
         reply.error(Errno::ENOSYS);
     }
 
@@ -47,21 +47,13 @@ impl Filesystem for KfsFuse {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let fuser::SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
+        let mode = mode.map(mode_bits);
         let set = SetAttr { mode, uid, gid, size, atime: atime.map(set_time), mtime: mtime.map(set_time) };
         self.on_setattr(req, self.inodes.to_fs(ino), set, fh, kill_suid_gid, reply);
     }
@@ -75,13 +67,22 @@ impl Filesystem for KfsFuse {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.on_mknod(req, (self.inodes.to_fs(parent), name), mode, rdev, (owner, umask), reply);
+        self.on_mknod(
+            req,
+            (self.inodes.to_fs(parent), name),
+            (kind, mode_bits(mode)),
+            rdev,
+            (owner, mode_bits(umask)),
+            reply,
+        );
     }
 
     fn mkdir(
@@ -89,12 +90,13 @@ impl Filesystem for KfsFuse {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.on_mkdir(req, (self.inodes.to_fs(parent), name), mode, (owner, umask), reply);
+        self.on_mkdir(req, (self.inodes.to_fs(parent), name), mode_bits(mode), (owner, mode_bits(umask)), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -105,7 +107,16 @@ impl Filesystem for KfsFuse {
         self.on_rmdir(req, self.inodes.to_fs(parent), name, reply);
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _contexts: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         self.on_symlink(req, self.inodes.to_fs(parent), name, target, owner, reply);
     }
 
@@ -137,28 +148,37 @@ impl Filesystem for KfsFuse {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.on_create(req, (self.inodes.to_fs(parent), name), mode, flags, (owner, umask), reply);
+        self.on_create(
+            req,
+            (self.inodes.to_fs(parent), name),
+            mode_bits(mode),
+            flags.0,
+            (owner, mode_bits(umask)),
+            reply,
+        );
     }
 
     fn tmpfile(
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        self.on_tmpfile(req, self.inodes.to_fs(parent), mode, flags, (owner, umask), reply);
+        self.on_tmpfile(req, self.inodes.to_fs(parent), mode_bits(mode), flags.0, (owner, mode_bits(umask)), reply);
     }
 
     fn read(
@@ -241,11 +261,12 @@ impl Filesystem for KfsFuse {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        self.on_setxattr(req, self.inodes.to_fs(ino), name, value, flags, reply);
+        self.on_setxattr(req, self.inodes.to_fs(ino), name, value, flags.bits(), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -273,12 +294,11 @@ impl Filesystem for KfsFuse {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
-        let call = range_call(lock_owner, pid, LockRange { start, end });
-        self.on_getlk(req, (self.inodes.to_fs(ino), fh), call, typ, reply);
+        let call = range_call(lock_owner, 0, LockRange { start, end });
+        self.on_getlk(req, (self.inodes.to_fs(ino), fh), call, lock_mode(typ), reply);
     }
 
     fn setlk(
@@ -289,13 +309,13 @@ impl Filesystem for KfsFuse {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
         let call = range_call(lock_owner, pid, LockRange { start, end });
-        self.on_setlk(req, (self.inodes.to_fs(ino), fh), call, typ, sleep, reply);
+        self.on_setlk(req, (self.inodes.to_fs(ino), fh), call, lock_mode(typ), sleep, reply);
     }
 
     fn flock(
@@ -304,13 +324,13 @@ impl Filesystem for KfsFuse {
         ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
         let call = LockCall { owner: lock_owner.0, kind: Some(LockKind::Flock), pid, range: LockRange::WHOLE };
-        self.on_setlk(req, (self.inodes.to_fs(ino), fh), call, typ, sleep, reply);
+        self.on_setlk(req, (self.inodes.to_fs(ino), fh), call, lock_mode(typ), sleep, reply);
     }
 
     /// kfs has no block device.
@@ -342,9 +362,8 @@ impl Filesystem for KfsFuse {
         _req: &Request,
         _ino: INodeNo,
         _fh: FileHandle,
-        _ph: PollNotifier,
         _events: PollEvents,
-        _flags: PollFlags,
+        _notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
@@ -357,13 +376,13 @@ impl Filesystem for KfsFuse {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        self.on_fallocate(req, (self.inodes.to_fs(ino), fh), offset, length, mode, reply);
+        self.on_fallocate(req, (self.inodes.to_fs(ino), fh), offset, length, mode.bits(), reply);
     }
 
-    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
         self.on_lseek(req, self.inodes.to_fs(ino), fh, offset, whence, reply);
     }
 
@@ -378,7 +397,7 @@ impl Filesystem for KfsFuse {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let from = (self.inodes.to_fs(ino_in), fh_in, offset_in);
         let to = (self.inodes.to_fs(ino_out), fh_out, offset_out);

@@ -3,7 +3,7 @@
 use super::convert::{GENERATION, file_attr, log_errno, lookup_reply, node_kind};
 use super::credentials::caller;
 use super::{KfsFuse, routed};
-use fuser::{INodeNo, Owner, RenameFlags, ReplyEmpty, ReplyEntry, Request};
+use fuser::{FileType, INodeNo, Owner, RenameFlags, ReplyEmpty, ReplyEntry, Request};
 use kfs_client::WaitLimit;
 use kfs_fs::error::FsError;
 use kfs_fs::{Fs, KernelTtl, NewNode, Stat};
@@ -48,7 +48,7 @@ impl KfsFuse {
         &self,
         req: &Request,
         (parent, name): (INodeNo, &OsStr),
-        mode: u32,
+        (kind, mode): (FileType, u32),
         rdev: u32,
         (owner, umask): (Owner, u32),
         reply: ReplyEntry,
@@ -57,7 +57,7 @@ impl KfsFuse {
             return call.make(parent, name, reply);
         }
         let fs = routed!(reply, self.router.writable(parent.0));
-        let Some(kind) = node_kind(mode) else { return reply.error(log_errno("mknod", FsError::BadFlags)) };
+        let Some(kind) = node_kind(kind) else { return reply.error(log_errno("mknod", FsError::BadFlags)) };
         let (name, who) = (name.to_owned(), caller(owner, umask));
         let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };

@@ -13,8 +13,9 @@ const MAX_BACKGROUND: u16 = 64;
 
 impl KfsFuse {
     pub(super) fn on_init(&mut self, config: &mut KernelConfig) {
-        // Not requested: write-back caching, automatic invalidation on mtime changes, and asynchronous direct I/O. The
-        // last would reorder the parts of a large append, and keep stale pages that were read before a write arrived.
+        // It would reorder the parts of a large append, and keep stale pages that were read before a write arrived.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
+        // Not requested: write-back caching, and automatic invalidation on mtime changes.
         for wanted in [
             // The kernel enforces ACLs. kfs applies the umask itself, because a default ACL overrides it.
             InitFlags::FUSE_POSIX_ACL,

@@ -4,7 +4,7 @@
 //! * `close` waits for FLUSH but not for RELEASE, and FLUSH does not say whether it is the last. So a call that finds a
 //!   conflict just after a FLUSH waits briefly for the RELEASE, and tries again.
 
-use super::convert::{lock_mode, lock_reply};
+use super::convert::lock_reply;
 use super::{KfsFuse, routed};
 use fuser::{Errno, FileHandle, INodeNo, ReplyEmpty, ReplyLock, Request};
 use kfs_client::WaitLimit;
@@ -34,14 +34,14 @@ impl KfsFuse {
         req: &Request,
         (ino, fh): (INodeNo, FileHandle),
         call: LockCall,
-        typ: i32,
+        mode: Option<LockMode>,
         reply: ReplyLock,
     ) {
         if is_past(ino.0) {
             return lock_reply(reply, None);
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
+        let Some(mode) = mode else { return reply.error(Errno::EINVAL) };
         let work = self.lock_request(fs, req, ino, fh, call, false).test(mode);
         self.run_call("getlk", reply, work, lock_reply);
     }
@@ -51,7 +51,7 @@ impl KfsFuse {
         req: &Request,
         (ino, fh): (INodeNo, FileHandle),
         call: LockCall,
-        typ: i32,
+        mode: Option<LockMode>,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
@@ -59,10 +59,6 @@ impl KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let mode = lock_mode(typ);
-        if mode.is_none() && typ != libc::F_UNLCK {
-            return reply.error(Errno::EINVAL);
-        }
         let op = if matches!(call.kind, Some(LockKind::Flock)) { "flock" } else { "setlk" };
         let work = self.lock_request(fs, req, ino, fh, call, sleep).set(mode, sleep);
         self.run_call(op, reply, work, |reply, ()| reply.ok());

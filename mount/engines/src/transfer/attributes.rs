@@ -24,8 +24,8 @@ pub const MAX_XATTR_BYTES: usize = 64 << 10;
 /// The part of a local file's `mode` that is safe without its ACL.
 pub fn local_mode(file: &Path, mode: u32) -> io::Result<u32> {
     let acl = read(|buffer| lgetxattr(file, ACCESS_ACL, buffer))?;
-    let entries = acl.get(ACL_HEADER_BYTES..).unwrap_or_default().chunks_exact(ACL_ENTRY_BYTES);
-    Ok(without_acl(mode, entries.map(|entry| (entry[0], entry[2]))))
+    let (entries, _) = acl.get(ACL_HEADER_BYTES..).unwrap_or_default().as_chunks::<ACL_ENTRY_BYTES>();
+    Ok(without_acl(mode, entries.iter().map(|entry| (entry[0], entry[2]))))
 }
 
 /// The part of a remote file's mode that is safe without its ACL.

@@ -67,7 +67,7 @@ pub fn parse_acl(value: &[u8]) -> Result<Option<Acl>, FsError> {
     let mut acl = Acl { user: 0, users: Vec::new(), group: 0, groups: Vec::new(), mask: None, other: 0 };
     let mut last = 0;
     let mut seen = 0;
-    for entry in entries.chunks_exact(ENTRY_BYTES) {
+    for entry in entries.as_chunks::<ENTRY_BYTES>().0 {
         let tag = u16::from_le_bytes([entry[0], entry[1]]);
         let perm = u16::from_le_bytes([entry[2], entry[3]]);
         let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);

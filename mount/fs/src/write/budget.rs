@@ -50,7 +50,7 @@ impl Budget {
     /// Takes `bytes` of buffer space if they are available.
     pub fn try_take(&self, bytes: usize) -> bool {
         let take = |used: usize| (self.used() == 0 || used + bytes <= self.limit).then_some(used + bytes);
-        let taken = self.pool.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
+        let taken = self.pool.try_update(Ordering::AcqRel, Ordering::Acquire, take);
         taken.map(|_| self.used.fetch_add(bytes, Ordering::AcqRel)).is_ok()
     }
 

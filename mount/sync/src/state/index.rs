@@ -5,7 +5,7 @@
 use super::Raw;
 use crate::model::{Base, Hash, RelPath, Side};
 use anyhow::Result;
-use redb::{ReadOnlyTable, Table, TableDefinition};
+use redb::{ReadOnlyTable, ReadableTable, Table, TableDefinition};
 
 pub const IDS: TableDefinition<Raw, ()> = TableDefinition::new("by inode");
 pub const INDEX: TableDefinition<Raw, ()> = TableDefinition::new("by content");

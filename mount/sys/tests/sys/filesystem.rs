@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
     Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    Request, Session, SessionACL,
+    KernelConfig, LockOwner, LockType, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, Request, Session, SessionACL,
 };
 use kfs_sys::interrupt::{Kind, Watcher};
 
@@ -125,13 +125,13 @@ impl Filesystem for Trivial {
         _lock_owner: LockOwner,
         _start: u64,
         _end: u64,
-        typ: i32,
+        typ: LockType,
         _pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
     ) {
         match (typ, sleep) {
-            (libc::F_UNLCK, _) => reply.ok(),
+            (LockType::Unlock, _) => reply.ok(),
             (_, true) => self.until_interrupted(req, Kind::BlockingLock, || reply.error(Errno::EINTR)),
             (_, false) => reply.error(Errno::EAGAIN),
         }

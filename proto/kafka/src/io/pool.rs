@@ -166,7 +166,7 @@ impl<T: Lane> Pool<T> {
     /// Returns whether a transfer is running.
     fn measure(&mut self, first: &Callbacks) -> bool {
         let is_first_used = self.direction == Direction::Up || self.lanes.is_empty();
-        let first_flow = Some(first.sockets.take_flow(self.direction)).filter(|_| is_first_used);
+        let first_flow = is_first_used.then_some(first.sockets.take_flow(self.direction));
         let flows = self.lanes.iter().map(|lane| lane.callbacks().sockets.take_flow(self.direction));
         let flows = Vec::from_iter(flows.chain(first_flow));
         let is_busy = flows.iter().any(|flow| flow.is_backlogged);

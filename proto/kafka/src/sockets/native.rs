@@ -18,7 +18,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 /// The release whose source shows that [`open`] is sound. Check it again before raising this.
-const REVIEWED_VERSION: c_int = 0x02_0c_01_ff;
+const REVIEWED_VERSION: c_int = 0x02_10_00_ff;
 
 /// A producer, consumer or admin client of the `rdkafka` crate.
 pub(crate) trait ClientKind: Send + Sync + 'static {

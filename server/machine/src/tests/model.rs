@@ -297,7 +297,7 @@ impl Model {
                 acl.other &= bits(mode, 0);
                 mode = mode_of(&acl);
                 rights.access = Some(acl).filter(|acl| acl.mask.is_some());
-                rights.default = Some(default.clone()).filter(|_| kind == FileKind::Dir);
+                rights.default = (kind == FileKind::Dir).then(|| default.clone());
             }
             None => mode &= !umask,
         }

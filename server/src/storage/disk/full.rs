@@ -3,7 +3,7 @@
 use super::{Databases, Disk, Files};
 use proto::message::DiskSpace;
 use redb::backends::FileBackend;
-use redb::{Database, DatabaseError, StorageBackend};
+use redb::{BackendError, Database, DatabaseError, StorageBackend};
 use std::fs::OpenOptions;
 use std::io;
 use std::path::Path;
@@ -46,7 +46,7 @@ impl Databases for FaultyDisk {
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
-        let backend = Backend { file: FileBackend::new(file)?, disk: self.clone() };
+        let backend = Backend { file: FileBackend::new(file), disk: self.clone() };
         Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)
     }
 }
@@ -81,31 +81,31 @@ struct Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.file.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk.ensure_space()?;
         self.file.set_len(len)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let _gate = self.disk.sync_gate.read();
         self.disk.ensure_space()?;
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.disk.ensure_space()?;
         self.file.write(offset, data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.file.close()
     }
 }

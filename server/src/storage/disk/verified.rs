@@ -72,7 +72,7 @@ fn open_with(
     builder.set_cache_size(cache_bytes).set_check_integrity_on_open(hashes.is_none());
     let file = Arc::new(VerifiedFile {
         path: path.to_owned(),
-        file: FileBackend::new(file)?,
+        file: FileBackend::new(file),
         hashes: Mutex::new(hashes.unwrap_or_default()),
         saves_hashes: AtomicBool::new(false),
         background: OnceLock::new(),
@@ -165,7 +165,7 @@ impl VerifiedFile {
         reason
     }
 
-    fn distrust_after(&self, result: io::Result<()>) -> io::Result<()> {
+    fn distrust_after(&self, result: Result<(), BackendError>) -> Result<(), BackendError> {
         result.inspect_err(|_| self.saves_hashes.store(false, Ordering::SeqCst))
     }
 }
@@ -179,17 +179,17 @@ fn pages(offset: u64, data: &[u8]) -> impl Iterator<Item = (usize, Option<PageHa
 }
 
 impl StorageBackend for Backend {
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.distrust_after(self.0.file.read(offset, out))?;
         for (page, found) in pages(offset, out) {
             if found.is_some_and(|found| self.0.with_hash(page, |known| *known.get_or_insert(found) != found)) {
-                return Err(io::Error::new(ErrorKind::InvalidData, self.0.report_damage(page)));
+                return Err(io::Error::new(ErrorKind::InvalidData, self.0.report_damage(page)).into());
             }
         }
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let pages = Vec::from_iter(pages(offset, data));
         pages.iter().for_each(|(page, _)| self.0.with_hash(*page, |known| *known = None));
         self.0.distrust_after(self.0.file.write(offset, data))?;
@@ -197,20 +197,20 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         lock(&self.0.hashes).truncate((len / PAGE_BYTES as u64) as usize);
         self.0.distrust_after(self.0.file.set_len(len))
     }
 
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         self.0.file.len()
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.distrust_after(self.0.file.sync_data())
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         let hashes = std::mem::take(&mut *lock(&self.0.hashes));
         if self.0.saves_hashes.load(Ordering::SeqCst)
             && let Err(error) = saved_hashes::save(&self.0.path, &hashes)

@@ -166,7 +166,7 @@ impl Index {
             let from = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_slice()));
             let (chunks, staged) = (read.open_table(CHUNKS)?, read.open_table(STAGED)?);
             let range = (from, Bound::Unbounded);
-            let (mut packed, mut waiting) = (chunks.range::<&[u8]>(range)?, staged.range::<&[u8]>(range)?);
+            let (mut packed, mut waiting) = (chunks.range(range)?, staged.range(range)?);
             let (mut next_packed, mut next_waiting) = (packed.next().transpose()?, waiting.next().transpose()?);
             let (mut rows, mut sum) = (Vec::new(), 0);
             loop {
@@ -348,7 +348,7 @@ impl Index {
             let fresh = read.open_table(FRESH)?;
             let mut found = Vec::new();
             let start = after.as_ref().map_or_else(|| session.0.to_vec(), fresh_key);
-            for row in fresh.range::<&[u8]>((Bound::Excluded(start.as_slice()), Bound::Unbounded))? {
+            for row in fresh.range((Bound::Excluded(start.as_slice()), Bound::Unbounded))? {
                 let (key, namespace) = row?;
                 match split_fresh(key.value()) {
                     Some((of, name)) if of == session && found.len() < limit => {

@@ -5,7 +5,7 @@
 
 use super::{META, PartitionStore, StoreError};
 use crate::storage::disk::allocated_bytes;
-use redb::{CompactionError, Database, ReadableDatabase, WriteTransaction};
+use redb::{CompactionError, CompactionMode, Database, ReadableDatabase, WriteTransaction};
 use std::sync::Arc;
 
 /// The estimate's key in [`META`]. Earlier releases ignore it.
@@ -44,7 +44,7 @@ impl PartitionStore {
 }
 
 fn compact(database: &mut Database) -> Result<bool, redb::Error> {
-    match database.compact() {
+    match database.compact(CompactionMode::Balanced) {
         Err(CompactionError::TransactionInProgress) => return Ok(false),
         compacted => compacted?,
     };
@@ -56,7 +56,7 @@ fn compact(database: &mut Database) -> Result<bool, redb::Error> {
 }
 
 pub(super) fn read_reusable(database: &Database) -> Result<u64, redb::Error> {
-    let stored = database.begin_read()?.open_table(META)?.get(REUSABLE)?;
+    let stored = database.begin_read()?.open_table(META)?.get_owned(REUSABLE)?;
     Ok(stored.and_then(|bytes| bytes.value().try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 

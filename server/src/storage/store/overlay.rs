@@ -91,7 +91,7 @@ impl Overlay {
 pub(super) fn merge(
     newer: &Overlay,
     older: Option<&Overlay>,
-    mut stored: Option<Range<'static, &'static [u8], &'static [u8]>>,
+    mut stored: Option<Range<'_, &'static [u8], &'static [u8]>>,
     from: &[u8],
     to: &[u8],
     visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,

@@ -4,7 +4,7 @@ use super::overlay::Gaps;
 use super::{CHECKPOINT, Checkpoint, DatabaseFile, FORMAT, META, PartitionStore, ROWS, StoreError, StoredCheckpoint};
 use crate::storage::disk::Disk;
 use kfs_machine::kv::Kv;
-use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase};
+use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -88,7 +88,7 @@ impl PinnedCheckpoint {
         let read = || -> Result<_, redb::Error> {
             let mut parts: Vec<RowPart> = Vec::new();
             let mut left = bytes;
-            for row in self.rows.range::<&[u8]>(after..)? {
+            for row in self.rows.range(after..)? {
                 let (key, value) = row?;
                 let (key, mut value) = (key.value(), value.value());
                 if key == after && !after.is_empty() {

@@ -432,8 +432,8 @@ impl TestTree {
         let mut tree_state = TreeState::default();
         let mut first_names = BTreeMap::new();
         self.walk(&self.root, &Text(Vec::new()), with_content, &mut tree_state, &mut first_names);
-        for slot in 0..SLOTS {
-            if let Some(fd) = &self.slots[slot] {
+        for (slot, open) in self.slots.iter().enumerate() {
+            if let Some(fd) = open {
                 let name = Text(format!("open file {slot}").into_bytes());
                 let path = CString::new(format!("/proc/self/fd/{}", fd.as_raw_fd())).expect("no zero");
                 let (stat, ino, times) =

@@ -19,7 +19,7 @@ async fn a_read_returns_one_version_while_another_mount_keeps_writing() {
     let input = reader.files().open(ino, false, p).await.expect("opens").handle;
 
     let writing = async {
-        for counter in 1u64.. {
+        for counter in 1..=u64::MAX {
             write_all(&writer, output, 0, &counter.to_le_bytes()).await;
             write_all(&writer, output, LAST, &counter.to_le_bytes()).await;
             // Sends the writes without waiting for the slow reader to confirm the invalidation.

@@ -90,7 +90,12 @@ impl Repository {
         let mut config = File::from_paths_metadata(files, init::Options::default())?.unwrap_or_default();
         let head = read_line(&self.own_dir.join("HEAD"));
         let branch_name = head.as_deref().and_then(|head| head.strip_prefix("ref: ")?.try_into().ok());
-        let conditions = includes::conditional::Context { git_dir: Some(&self.own_dir), branch_name };
+        let conditions = includes::conditional::Context {
+            git_dir: Some(&self.own_dir),
+            current_dir: Some(&self.top),
+            branch_name,
+            hostname: Some(&includes::conditional::hostname),
+        };
         let paths = interpolate::Context { home_dir: home.as_deref(), ..Default::default() };
         let includes = includes::Options::follow(paths, conditions);
         config.resolve_includes(init::Options { includes, ..Default::default() })?;

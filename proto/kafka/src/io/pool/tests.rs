@@ -7,7 +7,7 @@ use crate::{KafkaLog, KafkaSettings};
 use bytes::Bytes;
 use proto::log::{Consumer, Log, Start, Topic, block_on};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -68,7 +68,8 @@ impl Setup {
         let (mut stored, mut failures, mut next) = (BTreeMap::new(), 0, [1, 0]);
         for _ in 0..8 {
             let append = |_| {
-                let (partition, bytes) = (random.gen_range(0..partitions), [10, 900, 70_000][random.gen_range(0..3)]);
+                let (partition, bytes) =
+                    (random.random_range(0..partitions), [10, 900, 70_000][random.random_range(0..3)]);
                 let value = Bytes::from(random.next_u64().to_le_bytes().repeat(bytes / 8));
                 (partition, value.clone(), self.log.append_unordered(Topic::Chunks, partition, value))
             };
@@ -102,7 +103,7 @@ fn dropped_connections_lose_and_repeat_no_record() {
         let mut setup = Setup::new(partitions, 4, 16);
         setup.wait_for_lanes(|lanes| lanes == [4, 4]);
         let failures = setup.transfer(partitions, &mut StdRng::seed_from_u64(seed), |proxy, random| {
-            std::thread::sleep(Duration::from_micros(random.gen_range(0..3000)));
+            std::thread::sleep(Duration::from_micros(random.random_range(0..3000)));
             proxy.drop_one(random.next_u32() as usize);
         });
         assert_eq!(failures, 0);

@@ -24,7 +24,7 @@ impl Reader {
     pub(super) fn needs_replacement(&mut self, is_fetching: bool) -> bool {
         let sample = || Sample {
             has_succeeded: std::mem::take(&mut self.has_succeeded),
-            fetched_bytes: Some(std::mem::take(&mut self.fetched_bytes)).filter(|_| is_fetching),
+            fetched_bytes: is_fetching.then_some(std::mem::take(&mut self.fetched_bytes)),
             ..Sample::default()
         };
         self.supervisor.check(self.consumer.context(), sample) != Action::Wait || self.is_outdated()

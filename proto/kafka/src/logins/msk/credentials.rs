@@ -1,10 +1,12 @@
 //! AWS credentials and Signature Version 4. `object_store` presigns URLs only for S3.
 
-use hkdf::hmac::{Hmac, Mac};
 use jiff::Timestamp;
+use openssl::hash::MessageDigest;
+use openssl::pkey::PKey;
+use openssl::sha::sha256;
+use openssl::sign::Signer;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Url;
-use sha2::{Digest, Sha256};
 use std::time::{Duration, SystemTime};
 use zeroize::Zeroizing;
 
@@ -67,14 +69,15 @@ impl Credentials {
         pairs.extend(self.session_token.as_deref().map(|token| ("X-Amz-Security-Token", token)));
         pairs.sort_unstable();
         let (query, path, host) = (encode_query(&pairs), endpoint.path(), endpoint.authority());
-        let request = format!("GET\n{path}\n{query}\nhost:{host}\n\nhost\n{:x}", Sha256::digest(""));
-        let to_sign = format!("{ALGORITHM}\n{time}\n{scope}\n{:x}", Sha256::digest(request));
+        let request = format!("GET\n{path}\n{query}\nhost:{host}\n\nhost\n{}", hex::encode(sha256(b"")));
+        let to_sign = format!("{ALGORITHM}\n{time}\n{scope}\n{}", hex::encode(sha256(request.as_bytes())));
         let hmac = |key: &[u8], text: &str| {
-            Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes any key").chain_update(text).finalize().into_bytes()
+            let sign = |key: PKey<_>| Signer::new(MessageDigest::sha256(), &key)?.sign_oneshot_to_vec(text.as_bytes());
+            PKey::hmac(key).and_then(sign).expect("HMAC takes any key")
         };
         let secret = Zeroizing::new([b"AWS4".as_slice(), self.secret.as_bytes()].concat());
-        let key = scope.split('/').fold(secret, |key, part| Zeroizing::new(hmac(&key, part).to_vec()));
-        format!("{endpoint}?{query}&X-Amz-Signature={:x}", hmac(&key, &to_sign))
+        let key = scope.split('/').fold(secret, |key, part| Zeroizing::new(hmac(&key, part)));
+        format!("{endpoint}?{query}&X-Amz-Signature={}", hex::encode(hmac(&key, &to_sign)))
     }
 }
 

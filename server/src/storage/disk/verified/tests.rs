@@ -4,7 +4,7 @@ use crate::storage::disk::{Databases, Disk, Files, ServerFiles};
 use crate::storage::store::{Checkpoint, PartitionStore};
 use kfs_machine::kv::Kv;
 use proto::Epoch;
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 
 use super::{Index, IndexUpdates, META, PACKS};
 use crate::storage::packs::PackError;
+use redb::ReadableTable;
 use serde::{Deserialize, Serialize};
 
 const SCRUB_PASS: &str = "scrub pass";

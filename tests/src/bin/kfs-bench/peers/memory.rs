@@ -4,10 +4,10 @@
 use super::Remote;
 use anyhow::{Context, Result};
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, Session, SessionACL,
-    TimeOrNow, WriteFlags,
+    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    InitFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, SecurityContext,
+    Session, SessionACL, SetAttr, TimeOrNow, WriteFlags,
 };
 use harness::command;
 use harness::run::Scratch;
@@ -282,21 +282,12 @@ impl Filesystem for MemoryFs {
         &self,
         _req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: SetAttr,
         _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
         let mut files = self.files();
         if let (Some(size), Ok((content, attr))) = (size, files.content(ino.0)) {
             content.resize(size as usize, 0);
@@ -308,7 +299,7 @@ impl Filesystem for MemoryFs {
             TimeOrNow::SpecificTime(time) => time,
             TimeOrNow::Now => now,
         };
-        attr.perm = mode.map_or(attr.perm, |mode| (mode & 0o7777) as u16);
+        attr.perm = mode.map_or(attr.perm, |mode| mode.bits());
         (attr.uid, attr.gid) = (uid.unwrap_or(attr.uid), gid.unwrap_or(attr.gid));
         (attr.atime, attr.mtime) = (atime.map_or(attr.atime, time), mtime.map_or(attr.mtime, time));
         attr.ctime = now;
@@ -327,13 +318,14 @@ impl Filesystem for MemoryFs {
         _req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let body = Body::Dir(BTreeMap::new());
-        entry(reply, self.files().make(parent.0, name, body, mode & !umask, (owner.uid, owner.gid)));
+        entry(reply, self.files().make(parent.0, name, body, (mode - umask).bits().into(), (owner.uid, owner.gid)));
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -344,7 +336,16 @@ impl Filesystem for MemoryFs {
         empty(reply, self.files().remove(parent.0, name));
     }
 
-    fn symlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _contexts: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let body = Body::Link(target.as_os_str().as_encoded_bytes().to_vec());
         entry(reply, self.files().make(parent.0, name, body, 0o777, (owner.uid, owner.gid)));
     }
@@ -391,15 +392,16 @@ impl Filesystem for MemoryFs {
         _req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _flags: i32,
+        mode: Mode,
+        umask: Mode,
+        _flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let who = (owner.uid, owner.gid);
-        match self.files().make(parent.0, name, Body::File(Vec::new()), mode & !umask, who) {
+        match self.files().make(parent.0, name, Body::File(Vec::new()), (mode - umask).bits().into(), who) {
             Ok(attr) => reply.created(&TTL, &attr, GENERATION, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(errno) => reply.error(errno),
         }
@@ -493,7 +495,7 @@ impl Filesystem for MemoryFs {
         match self.files().listed(ino.0, offset) {
             Ok(listed) => {
                 for (next, name, attr) in listed {
-                    if reply.add(attr.ino, next, &name, &TTL, &attr, GENERATION) {
+                    if reply.add(next, &name, &TTL, &attr, GENERATION) {
                         break;
                     }
                 }
