@@ -121,7 +121,8 @@ impl View {
             addresses = Vec::from_iter(self.monitor.working_address(generation).or(addresses.into_iter().next()));
         }
         let credentials = self.credentials();
-        let client = Arc::new(native::open::<C, T>(&credentials.apply(config), context, topic, &addresses)?);
+        let id = addresses.first().and_then(|address| self.broker_id(address));
+        let client = Arc::new(native::open::<C, T>(&credentials.apply(config), context, topic, &addresses, id)?);
         // A lane's trouble says nothing about the cluster.
         if !is_lane {
             self.monitor.register(self, client.clone(), addresses);
@@ -248,6 +249,13 @@ impl View {
             faults.iter_mut().for_each(Fault::add_limit_hint);
         }
         faults
+    }
+
+    /// The id of the broker that advertises this address, as this process or an earlier one has learnt it.
+    fn broker_id(&self, address: &str) -> Option<i32> {
+        let listed = self.topology().listed();
+        let listed = if listed.is_empty() { saved::load(&self.settings)?.listed() } else { listed };
+        listed.into_iter().find(|(_, listed)| listed == address).map(|(id, _)| id)
     }
 
     /// A broker or proxy can send its clients back to the configured addresses (KIP-1102).

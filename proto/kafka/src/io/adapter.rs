@@ -76,6 +76,9 @@ impl KafkaLog {
             for topic in [Topic::Auth, Topic::Reads] {
                 warm_up::expect_topic(client, cluster.name(topic));
             }
+            if cluster.producer_index(Topic::Auth) == cluster.producer_index(Topic::Requests) {
+                warm_up::expect_topic(client, cluster.name(Topic::Requests));
+            }
             spares.open(&cluster, Topic::Auth);
             // With TLS or SASL, a client takes longer to connect than the login does, so the session's start now too.
             if cluster.settings.is_secured() {

@@ -17,7 +17,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-/// The release whose source shows that [`open`] is sound. Check it again before raising this.
+/// The release whose source shows that [`open`] and [`add_known_broker`] are sound. Check it again before raising this.
 const REVIEWED_VERSION: c_int = 0x02_10_00_ff;
 
 /// A producer, consumer or admin client of the `rdkafka` crate.
@@ -134,12 +134,13 @@ pub(crate) fn can_track_sockets(config: &ClientConfig) -> bool {
 /// Opens a client whose first metadata request includes `topic`.
 ///
 /// The `rdkafka` crate cannot set socket callbacks before it creates a client. So the client starts without brokers,
-/// and gets them after the callbacks.
+/// and gets them after the callbacks. `id` belongs to the only address, if that is known to be a broker's.
 pub(crate) fn open<C, T>(
     config: &ClientConfig,
     context: C,
     topic: Option<&str>,
     addresses: &[String],
+    id: Option<i32>,
 ) -> Result<T, LogError>
 where
     C: ClientContext + AsRef<Callbacks>,
@@ -167,8 +168,38 @@ where
     if let Some(topic) = topic {
         warm_up::expect_topic(client, topic);
     }
-    opened.add_brokers(addresses);
+    if id.zip(addresses.first()).and_then(|(id, address)| add_known_broker(client, &config, id, address)).is_none() {
+        opened.add_brokers(addresses);
+    }
     Ok(opened)
+}
+
+unsafe extern "C" {
+    /// Private in librdkafka, which calls it for each broker in a metadata reply.
+    fn rd_kafka_broker_update(
+        client: *mut bindings::rd_kafka_t,
+        protocol: c_int,
+        broker: *const bindings::rd_kafka_metadata_broker,
+        added: *mut *mut c_void,
+    );
+}
+
+/// Connects to a broker under its id. librdkafka closes a bootstrap connection, even to the broker that it needs next.
+/// The first metadata correct a wrong id.
+fn add_known_broker<C: ClientContext>(client: &Client<C>, config: &ClientConfig, id: i32, address: &str) -> Option<()> {
+    // In the order of `rd_kafka_secproto_t`.
+    const PROTOCOLS: [&str; 4] = ["plaintext", "ssl", "sasl_plaintext", "sasl_ssl"];
+    let configured = config.get("security.protocol").unwrap_or(PROTOCOLS[0]);
+    let protocol = PROTOCOLS.iter().position(|name| name.eq_ignore_ascii_case(configured))?;
+    let (host, port) = address.rsplit_once(':').filter(|_| id >= 0)?;
+    let (host, port) = (CString::new(host.trim_matches(['[', ']'])).ok()?, port.parse::<u16>().ok()?);
+    let broker = bindings::rd_kafka_metadata_broker { id, host: host.as_ptr().cast_mut(), port: port.into() };
+    // SAFETY: the client lives. In the reviewed version, the function has this signature, takes the client's lock itself,
+    // and copies the host.
+    unsafe { rd_kafka_broker_update(client.native_ptr(), protocol as c_int, &broker, std::ptr::null_mut()) };
+    // Without a connection, the call sends nothing and only starts to connect.
+    let _ = client.fetch_metadata(None, Duration::ZERO);
+    Some(())
 }
 
 unsafe extern "C" fn open_socket<C: AsRef<Callbacks>>(
@@ -233,5 +264,5 @@ unsafe extern "C" fn note_throttle<C: AsRef<Callbacks>>(
 
 #[test]
 fn the_linked_librdkafka_is_the_reviewed_one() {
-    assert!(can_track_sockets(&ClientConfig::new()), "check the safety comment in `open`, then raise REVIEWED_VERSION");
+    assert!(can_track_sockets(&ClientConfig::new()), "check this file's safety comments, then raise REVIEWED_VERSION");
 }

@@ -100,7 +100,7 @@ impl Probe {
         let callbacks = Callbacks::default();
         callbacks.sockets.block(blocked);
         let opened: Result<BaseConsumer<Callbacks>, LogError> =
-            native::open(&config, callbacks.clone(), None, addresses);
+            native::open(&config, callbacks.clone(), None, addresses, None);
         let (client, started) = (
             opened.map_err(|error| match error {
                 LogError::Refused { reason, .. } => reason,

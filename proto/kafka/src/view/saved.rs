@@ -1,4 +1,5 @@
-//! Saves a cluster's brokers for later processes, which try them if the configured ones are down.
+//! Saves a cluster's brokers for later processes, which try them if the configured ones are down. The brokers' ids
+//! save each client a connection.
 //!
 //! The file is only a cache: if it is damaged, old or for other settings, it is ignored. Kafka reveals its cluster id
 //! only after the login, so a login that exposes its secret to an unverified broker never uses the file.
@@ -8,6 +9,7 @@ use kfs_base::small_file;
 use kfs_base::small_file::Survives;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -22,8 +24,17 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 pub(super) struct SavedBrokers {
     pub cluster_id: String,
     pub addresses: Vec<String>,
+    /// One for each address. A wrong id does no harm, so the checksum omits them.
+    #[serde(default)]
+    ids: Vec<i32>,
     /// Also covers the settings with which the brokers were found.
     checksum: String,
+}
+
+impl SavedBrokers {
+    pub fn listed(self) -> BTreeMap<i32, String> {
+        self.ids.into_iter().zip(self.addresses).collect()
+    }
 }
 
 pub(super) fn load(settings: &KafkaSettings) -> Option<SavedBrokers> {
@@ -31,10 +42,10 @@ pub(super) fn load(settings: &KafkaSettings) -> Option<SavedBrokers> {
     (saved.checksum == checksum(settings, &saved.cluster_id, &saved.addresses)).then_some(saved)
 }
 
-pub(super) fn store(settings: &KafkaSettings, cluster_id: String, mut addresses: Vec<String>) {
+pub(super) fn store(settings: &KafkaSettings, cluster_id: String, listed: BTreeMap<i32, String>) {
     let Some(path) = path(settings) else { return };
-    addresses.truncate(MAX_ADDRESSES);
-    write(path, &SavedBrokers { checksum: checksum(settings, &cluster_id, &addresses), cluster_id, addresses });
+    let (ids, addresses): (Vec<_>, Vec<_>) = listed.into_iter().take(MAX_ADDRESSES).unzip();
+    write(path, &SavedBrokers { checksum: checksum(settings, &cluster_id, &addresses), cluster_id, addresses, ids });
 }
 
 /// The content of a cache file, if it is recent and this user's own.
@@ -82,8 +93,8 @@ fn saved_brokers_apply_only_intact_and_with_the_same_settings() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("brokers.json");
     let settings = KafkaSettings::new("a:1", "t").with_broker_cache(&file);
-    store(&settings, "id".into(), vec!["b:2".into()]);
-    assert_eq!(load(&settings).unwrap().addresses, ["b:2"]);
+    store(&settings, "id".into(), [(7, "b:2".into())].into());
+    assert_eq!(load(&settings).unwrap().listed(), [(7, "b:2".into())].into());
     assert!(load(&KafkaSettings { brokers: "other:1".into(), ..settings.clone() }).is_none());
     for (key, value) in [("security.protocol", "SSL"), ("sasl.username", "bob"), ("sasl.mechanism", "PLAIN")] {
         let mut changed = settings.clone();

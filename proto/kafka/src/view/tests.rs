@@ -97,10 +97,28 @@ fn a_later_process_uses_saved_brokers_only_of_the_same_cluster() {
         ["first", "later", "foreign"].map(|name| settings.clone().with_broker_cache(&dir.path().join(name)));
     drop(KafkaLog::connect(first.clone()).unwrap());
     std::fs::copy(dir.path().join("first"), dir.path().join("later")).unwrap();
-    saved::store(&foreign, "another cluster".into(), saved::load(&first).unwrap().addresses);
+    saved::store(&foreign, "another cluster".into(), saved::load(&first).unwrap().listed());
     stop_first(&brokers);
     append(&KafkaLog::connect_for_login(later).unwrap(), Topic::Auth, "login").unwrap();
     assert!(KafkaLog::connect_for_login(KafkaSettings { timeout: Duration::from_secs(4), ..foreign }).is_err());
+}
+
+#[test]
+fn a_saved_id_saves_the_second_connection_and_a_wrong_one_fails_nothing() {
+    let ((_brokers, settings), dir) = (start(), tempfile::tempdir().unwrap());
+    // The configured broker is 1. Broker 2 has another address, and 9 does not exist.
+    for (id, connects_twice) in [(None, true), (Some(1), false), (Some(2), true), (Some(9), true)] {
+        let settings = settings.clone().with_broker_cache(&dir.path().join(format!("{id:?}")));
+        saved::store(&settings, "any".into(), id.map(|id| (id, settings.brokers.clone())).into_iter().collect());
+        let log = KafkaLog::connect_for_login(settings).unwrap();
+        let mut records = log.read_from(&[(Topic::Auth, 0, Start::End)]).unwrap();
+        append(&log, Topic::Auth, "login").unwrap();
+        assert_eq!(next_ignoring_outages(&mut records).unwrap().value, "login");
+        let has_reconnected = log
+            .producer(Topic::Auth)
+            .with_client(|client, _| Ok(client.context().as_ref().as_ref().sockets.has_left_bootstrap()));
+        assert_eq!(has_reconnected.unwrap(), connects_twice, "{id:?}");
+    }
 }
 
 #[test]

@@ -93,8 +93,8 @@ impl Topology {
         self.partitions.values().map(|(partitions, _)| partitions.len() as u32).sum()
     }
 
-    pub fn listed(&self) -> Vec<String> {
-        self.listed.values().cloned().collect()
+    pub fn listed(&self) -> BTreeMap<i32, String> {
+        self.listed.clone()
     }
 
     pub fn has_brokers(&self) -> bool {
