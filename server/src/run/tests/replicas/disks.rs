@@ -10,8 +10,15 @@ use crate::storage::packs::PACK_BYTES;
 async fn a_hung_disk_causes_a_failover() {
     let fixture = Fixture::new();
     let (first, second) = (fixture.data(), fixture.joined(2));
-    let a = fixture.run(first.clone()).await;
-    let b = fixture.run(second.clone()).await;
+    // In real time, the first server could trim the log before the second has registered.
+    let run = async |data: &PathBuf| {
+        let log = Arc::new(Altered::untrimmed(Arc::new(fixture.log.clone())));
+        let server = TestServer::start(ServerConfig::new(data), log).expect("starts");
+        server.ready().await.expect("becomes ready");
+        server
+    };
+    let a = run(&first).await;
+    let b = run(&second).await;
     fixture.add_user("ann", b"secret").await;
     let mut client = Client::open(&fixture.log, "ann", b"secret").await;
     let mut chunk = client.upload(&[0; CHUNK_BYTES]).await;
@@ -31,9 +38,9 @@ async fn a_hung_disk_causes_a_failover() {
         let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
         rustix::fs::mknodat(rustix::fs::CWD, pack, rustix::fs::FileType::Fifo, mode, 0).expect("makes a pipe");
     }
-    let a = fixture.run(first.clone()).await;
+    let a = run(&first).await;
     b.stop().await.expect("stops cleanly");
-    let _b = fixture.run(second.clone()).await;
+    let _b = run(&second).await;
     assert_eq!(fixture.active_server().await, fixture.id(&first));
     let served = async {
         let again = Duration::from_secs(2);
