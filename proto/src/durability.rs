@@ -18,6 +18,9 @@ pub struct Query {
     pub chunks: Vec<ChunkName>,
     /// The encrypted content of the first chunk. Every server that needs it stores it.
     pub repair: Option<Bytes>,
+    /// Lets the server hold its report until the checkpoint is written.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub waits: bool,
 }
 
 /// The reply to a [`Query`].
@@ -54,11 +57,11 @@ impl Query {
     const MAGIC: &[u8] = b"kfs-durable";
 
     pub fn new(checkpoint: Option<u64>, chunks: Vec<ChunkName>) -> Query {
-        Query { checkpoint, chunks, repair: None }
+        Query { checkpoint, chunks, repair: None, waits: false }
     }
 
     pub fn repairing(chunk: ChunkName, content: Bytes) -> Query {
-        Query { checkpoint: None, chunks: vec![chunk], repair: Some(content) }
+        Query { checkpoint: None, chunks: vec![chunk], repair: Some(content), waits: false }
     }
 
     pub fn encode(&self) -> Bytes {

@@ -188,8 +188,8 @@ pub struct Frame {
 }
 
 /// Splits a record into its frames, in sending order and without copying. Several frames must be all requests of one
-/// session, or all replies and notifications to one. The batching itself has no meaning. If any part is malformed, the
-/// whole record is rejected.
+/// session, perhaps after its open, or all replies and notifications to one. The batching itself has no meaning. If any
+/// part is malformed, the whole record is rejected.
 pub fn frames(mut record: Bytes) -> Result<Vec<Frame>, FrameError> {
     if record.len() > MAX_RECORD_BYTES {
         return Err(FrameError::TooLarge { bytes: record.len() as u64 });
@@ -210,13 +210,19 @@ pub fn frames(mut record: Bytes) -> Result<Vec<Frame>, FrameError> {
         }
     }
     let (first, rest) = frames.split_first().expect("at least one was taken apart");
-    let batch_class = first.header.kind.batch_class();
+    let batch_class =
+        first.header.kind.batch_class().or((first.header.kind == Kind::Open).then_some(BatchClass::Requests));
     let fits_batch =
         |frame: &Frame| frame.header.kind.batch_class() == batch_class && frame.header.sender == first.header.sender;
     if !rest.is_empty() && (batch_class.is_none() || !rest.iter().all(fits_batch)) {
         return Err(FrameError::Mixed);
     }
     Ok(frames)
+}
+
+/// The session that the first frame of a request or reply names. Nothing is authenticated.
+pub fn session_of(record: &[u8]) -> Option<crate::SessionId> {
+    Some(crate::SessionId(Header::decode(record.first_chunk()?).ok()?.sender))
 }
 
 /// Concatenates encrypted frames into a record; the inverse of [`frames`]. The caller must respect [`MAX_FRAMES`] and

@@ -221,6 +221,15 @@ macro_rules! hex_id {
 }
 hex_id!(SessionId, ServerId, RunId);
 
+impl SessionId {
+    /// Ends the id of a home session whose ticket another session has fetched.
+    pub const LENT_MARKER: &[u8; 8] = b"borrowed";
+
+    pub fn is_lent(&self) -> bool {
+        self.0.ends_with(Self::LENT_MARKER)
+    }
+}
+
 /// Numbers a session's requests in one partition, from 1 and without gaps. The session's open is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -89,12 +89,12 @@ pub struct Record {
 pub enum Start {
     /// At this offset. One that the log no longer has, or does not have yet, is [`LogError::OutOfRange`].
     At(u64),
-    /// At whatever is appended after `read_from` has returned.
+    /// At whatever is appended after `read_from` has returned, or a few seconds earlier.
     End,
 }
 
 /// The failures of a log, grouped by how the caller should react.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum LogError {
     /// Kafka is unavailable, and a retry may succeed. Whether an append took effect is unknown.
     #[error("{} at {brokers}: {reason}", outage_summary(.reason))]
@@ -157,7 +157,7 @@ pub fn is_interruption(reason: &str) -> bool {
 }
 
 /// Tells a slow or broken link to the brokers from a silent server.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct LinkStatus {
     /// The time since requests or replies were last held up on the way to or from Kafka.
     pub since_disruption: Option<std::time::Duration>,
@@ -205,6 +205,11 @@ pub trait Log: Send + Sync + 'static {
     /// Whether a client should connect for downloads before it needs one.
     fn expects_downloads(&self) -> bool {
         true
+    }
+
+    /// Whether another process sends the requests, so that a queued one outlives this process.
+    fn is_relayed(&self) -> bool {
+        false
     }
 
     /// Reads the given partitions from their starts as one stream. Blocks until

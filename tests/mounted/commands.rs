@@ -4,6 +4,7 @@ mod cli;
 mod dev;
 pub mod doctor;
 mod file_commands;
+mod helper;
 mod messages;
 mod shell;
 

@@ -448,7 +448,8 @@ fn client_components_use_only_their_listed_dependencies() {
 
     let mut sources = Source::all_in("mount/client/src/");
     sources.retain(|source| {
-        !["conflicts", "keyring", "connect", "kafka", "metrics", "share_path"].contains(&source.module.as_str())
+        !["conflicts", "keyring", "connect", "kafka", "lending", "metrics", "share_path"]
+            .contains(&source.module.as_str())
             && table.iter().all(|(name, _)| *name != source.module)
     });
     assert_none("has no row in CLIENT_COMPONENTS", sources.into_iter().map(|source| source.path).collect());

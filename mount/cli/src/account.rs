@@ -172,6 +172,6 @@ fn is_declined(config: &Config) -> bool {
 fn device_of(login: &Login) -> Option<String> {
     match &login.secret {
         Secret::Device(credential) => Some(credential.device.clone()),
-        Secret::Password(_) => None,
+        _ => None,
     }
 }

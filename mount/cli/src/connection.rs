@@ -2,18 +2,22 @@
 
 use super::terminal::Terminal;
 use crate::location::spelling::{self, Intent};
-use crate::location::{Location, from_root, log_in_with, looks_local};
+use crate::location::{Connecting, Location, from_root, log_in_with, looks_local};
 use anyhow::Result;
+use futures_util::FutureExt;
 use kfs_base::escape::shown;
 use kfs_client::LossMark;
 use kfs_client::connect::{Access, load_config};
 use kfs_config::Config;
+use kfs_engines::remote::session::{Cause, SessionError};
 use kfs_engines::remote::{Remote, Tree, check_length};
 use kfs_engines::transfer::Uploaders;
+use kfs_library::{ErrorKind, engine_kind};
 use kfs_sys::signals::Signals;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
+use std::rc::Rc;
 
 /// Connects, runs `work` with the user's tree and the arguments' remote paths, and disconnects.
 pub fn read(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
@@ -82,16 +86,26 @@ fn with_location(
     work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
     clean_up: impl AsyncFnOnce(),
 ) -> Result<()> {
-    let work = async |home: &Tree| {
-        let paths = location.remote_paths(home, &Terminal::default()).await?;
-        explained(home, work(home, &paths).await).await
-    };
     let _mount = location.hold_mount();
-    with_connection(location.connect()?, work, async |home| {
-        clean_up().await;
-        home.close().await;
-    })
-    .map_err(|error| location.explain(error))
+    let Connecting { tree, lost } = location.connect()?;
+    let lost = lost.map(Rc::new).shared();
+    let work = async |home: &Tree| {
+        let run = async {
+            let paths = location.remote_paths(home, &Terminal::default()).await?;
+            explained(home, work(home, &paths).await).await
+        };
+        tokio::select! {
+            done = run => done,
+            error = lost.clone() => Err(SessionError::caused(Cause::Transient, error).into()),
+        }
+    };
+    let close = async |home: Tree| {
+        tokio::select! {
+            () = clean_up().then(|()| home.close()) => {}
+            _ = lost.clone() => {}
+        }
+    };
+    with_connection(tree, work, close).map_err(|error| location.explain(error))
 }
 
 /// Applies [`Tree::explain_refusal`] to a command's result.
@@ -164,6 +178,11 @@ pub fn with_connection<C>(
     });
     // Do not wait for tasks: `kfs shell` may still be blocked on stdin.
     runtime.shutdown_background();
+    // A command's first request times out if Kafka refuses it or withholds the reply.
+    let done = done.map_err(|error| match kfs_client::kafka::last_refusal() {
+        Some(refusal) if engine_kind(&error) == ErrorKind::Unavailable => refusal.into(),
+        _ => error,
+    });
     // Print Kafka's faults, because a timeout error does not say why the server was silent.
     if let Err(error) = &done
         && !format!("{error:#}").contains("Kafka is degraded")

@@ -133,7 +133,10 @@ fn run(args: Vec<OsString>) -> ExitCode {
     {
         return code;
     }
-    // This command bypasses the main parser, which would offer it in completions.
+    // These commands bypass the main parser, which would offer them in completions.
+    if args.get(1).is_some_and(|name| name == kfs_client::lending::helper::COMMAND) {
+        return failure::conclude(kfs_client::lending::helper::run(&args[2..]), false);
+    }
     if args.get(1).is_some_and(|name| name == "serve-python") {
         return failure::conclude(kfs_library::python::serve(&args[1..]), false);
     }

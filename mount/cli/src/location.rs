@@ -14,19 +14,18 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, Login, load_config};
+use kfs_client::lending;
 use kfs_config::Config;
 use kfs_engines::arguments::JOBS_IN_FLIGHT;
-use kfs_engines::remote::relay::Relay;
-use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, RemoteError, Tree, check_length};
 use kfs_engines::report::Reporter;
+use kfs_sys::socket::Channel;
 use kfs_sys::{control, mountinfo};
 use proto::Position;
 use spelling::Intent;
 use std::cell::OnceCell;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
@@ -39,6 +38,19 @@ pub struct Location {
     intent: Intent,
     /// Loaded once, because its file may be a pipe.
     config: OnceCell<Config>,
+}
+
+/// The rest of a login.
+pub struct Connecting {
+    pub tree: LocalBoxFuture<'static, Result<Tree>>,
+    /// Completes if the command has lost its only way to the server.
+    pub lost: LocalBoxFuture<'static, anyhow::Error>,
+}
+
+impl Connecting {
+    fn own(tree: impl Future<Output = Result<Tree>> + 'static) -> Connecting {
+        Connecting { tree: Box::pin(tree), lost: Box::pin(std::future::pending()) }
+    }
 }
 
 struct Argument {
@@ -169,16 +181,16 @@ impl Location {
     }
 
     /// Does the blocking part of the login, including a password prompt, and returns the rest.
-    pub fn connect(&self) -> Result<LocalBoxFuture<'static, Result<Tree>>> {
+    pub fn connect(&self) -> Result<Connecting> {
         let login = match &self.origin {
             None => log_in_with(self.config()?)?,
             Some(Origin::Folder { dir, .. }) => {
-                // A running sync would apply its own timeout, and exits if a change removes its root.
-                if self.access.timeout.is_none()
-                    && let Intent::Read = self.intent
-                    && let Some(stream) = kfs_sync::status::relay::connect(dir)
+                // A running sync exits if a change removes its root.
+                if let Intent::Read = self.intent
+                    && let Some(channel) = kfs_sync::status::borrow(dir)
                 {
-                    return Ok(Box::pin(relayed(stream, self.intent, self.access.timeout)));
+                    let dir = dir.clone();
+                    return borrow(channel, move || kfs_sync::status::borrow(&dir), self.access.timeout);
                 }
                 log_in_with(self.config()?)?
             }
@@ -195,12 +207,13 @@ impl Location {
                     );
                     return account::connect(mount, &self.access, &why);
                 }
-                let stream =
-                    connection.into_relay().context("cannot use the mount's login; pass --brokers and --user")?;
-                return Ok(Box::pin(relayed(stream, self.intent, self.access.timeout)));
+                let channel =
+                    connection.into_loan().context("cannot use the mount's login; pass --brokers and --user")?;
+                let dir = mount.mountpoint.clone();
+                return borrow(channel, move || control::connect_for(&dir).ok()?.into_loan().ok(), self.access.timeout);
             }
         };
-        Ok(Box::pin(async { Ok(Tree::clone(&*login.await?)) }))
+        Ok(Connecting::own(async { Ok(Tree::clone(&*login.await?)) }))
     }
 
     /// One remote path for each argument.
@@ -232,7 +245,7 @@ impl Location {
             && let Some(fingerprint) = &pairing.fingerprint
         {
             ensure!(
-                home.session.user_key(None).await?.fingerprint() == *fingerprint,
+                home.session.own_key().fingerprint() == *fingerprint,
                 "{} was synced with another account or cluster; log in to that one, or restart its sync if your \
                  password was reset",
                 shown(dir)
@@ -244,8 +257,8 @@ impl Location {
 
 /// [`Location::connect`] for commands that take only remote paths.
 pub fn log_in_with(config: &Config) -> Result<impl Future<Output = Result<Remote>> + use<>> {
-    let config = Login::from_config(config)?.connect()?;
-    Ok(async { Ok(Remote::connect(config).await?) })
+    let start = lending::borrow_or_connect(Login::from_config(config)?, true)?;
+    Ok(async { Ok(Remote::connect(start).await?) })
 }
 
 fn log_in(access: &Access) -> Result<impl Future<Output = Result<Remote>> + use<>> {
@@ -263,14 +276,14 @@ pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
-async fn relayed(stream: UnixStream, intent: Intent, timeout: Option<Duration>) -> Result<Tree> {
-    let relay = Relay::start(stream, timeout)?;
-    // A change is planned in its own session, where a lookup recalls what the mount has not sent yet.
-    if let Intent::Read = intent {
-        relay.borrow_session().await?;
-    }
-    let session = Session::Relayed(relay);
-    Ok(Tree::live(session.clone(), session.root().await?))
+fn borrow(
+    channel: Channel,
+    again: impl Fn() -> Option<Channel> + Send + Sync + 'static,
+    timeout: Option<Duration>,
+) -> Result<Connecting> {
+    let (start, lost) = lending::borrow_from(channel, again, timeout)?;
+    let tree = Box::pin(async { Ok(Tree::clone(&*Remote::connect(start).await?)) });
+    Ok(Connecting { tree, lost: Box::pin(async { lost.await.into() }) })
 }
 
 fn has_connection_flags(access: &Access) -> bool {

@@ -141,7 +141,7 @@ pub(super) fn run(command: Command) -> Result<()> {
         }
         Command::Shares { access, json, fingerprint } => {
             connection::read(Location::find(&access, &[])?, async |home, _| match fingerprint {
-                true => Ok(outln!("{}", home.session.user_key(None).await?.fingerprint())?),
+                true => Ok(outln!("{}", home.session.own_key().fingerprint())?),
                 false => list(home, json).await,
             })
         }
@@ -220,7 +220,7 @@ pub(super) fn limit_note(share: &ShareInfo) -> String {
 async fn show_key(home: &Tree, share: NamespaceId) -> Result<()> {
     let shares = home.session.shares().await.unwrap_or_default();
     if let Some(share) = shares.iter().find(|listed| listed.namespace == share)
-        && let Ok(key) = home.session.share_fingerprint(share).await
+        && let Ok(key) = home.session.share_fingerprint(share)
     {
         kfs_base::errln!(
             "kfs: the key of {} is {key}; `kfs shares` must print the same for each member",
@@ -266,8 +266,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
         }
         // An unfinished share may be created again, so its key is not pinned here. A lock-out has its own advice.
         let is_locked_out = role != Role::Owner && share.members.iter().any(|own| resets.is_locked_out(&own.user));
-        let key =
-            if share.is_committed && !is_locked_out { Some(home.session.share_fingerprint(share).await) } else { None };
+        let key = if share.is_committed && !is_locked_out { Some(home.session.share_fingerprint(share)) } else { None };
         let key = key.and_then(|key| key.map_err(|error| problems.insert(error.to_string())).ok());
         if as_json {
             let member = |Member { user, role, .. }: &Member| {

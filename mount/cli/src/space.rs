@@ -12,7 +12,6 @@ use kfs_base::{errln, outln};
 use kfs_client::connect::Access;
 use kfs_client::reply::Statfs;
 use kfs_engines::remote::place::{is_visible, path_of, share_path};
-use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Breakdown, Tree, Usage, join};
 use kfs_engines::report::{Failures, Reporter, Work};
 use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, Role, ShareInfo, View};
@@ -102,11 +101,9 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
         let history = &space.history;
         let history_bytes = history.status.unwrap_or_default().owner_bytes.max(history.bytes);
         if !args.json {
-            let cause = match &home.session {
-                Session::Direct(client) if !client.quota().is_limited(Resource::Bytes) => {
-                    "the server's disk; you have no quota"
-                }
-                _ => "your quota or the server's disk, whichever is smaller",
+            let cause = match home.session.client().quota().is_limited(Resource::Bytes) {
+                false => "the server's disk; you have no quota",
+                true => "your quota or the server's disk, whichever is smaller",
             };
             let limit = history.limit_bytes.map(|limit| format!(" of at most {}", BinaryBytes(limit)));
             outln!("limit:     {} ({cause})", BinaryBytes(space.limit_bytes))?;

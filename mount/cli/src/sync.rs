@@ -197,7 +197,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         let mut signals = Signals::listen()?;
         tokio::spawn(super::connection::end_if_stuck(Signals::listen()?));
         let connecting = async {
-            let attempts = connect(login, &monitor, is_paired && options.keeps_running());
+            let attempts = connect(login.clone(), &monitor, is_paired && options.keeps_running());
             if is_paired && !args.dry_run { monitor.lookout.during(attempts).await } else { attempts.await }
         };
         let remote = tokio::select! {
@@ -206,7 +206,9 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
             error = expire(flush_deadline) => return Err(error),
         };
         if options.keeps_running() {
-            status::relay::enable(&monitor, remote.client.clone());
+            let host = kfs_client::lending::Host::new(remote.client.clone(), kfs_client::state_dir());
+            host.offer(&login);
+            monitor.set_host(host);
             tokio::spawn(desktop::announce_questions(args.notify.clone(), dir.clone(), monitor.clone()));
         }
         let mut syncer = None;

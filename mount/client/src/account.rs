@@ -34,7 +34,12 @@ impl Account {
         let retry = Retry::new(self.context.config.timeout);
         loop {
             let call = Extension::Account(Box::new(request.clone()));
-            let reply = self.session.wait_for(self.session.submit(call.into()), &self.context.wait_limit()).await?;
+            // A command's listing of shares then travels with its first lookup.
+            let submitted = match self.context.is_eager {
+                true => self.session.submit_batched(call.into()).await,
+                false => self.session.submit(call.into()),
+            };
+            let reply = self.session.wait_for(submitted, &self.context.wait_limit()).await?;
             match reply.typed::<Result<AccountResponse, AccountRefusal>>()?.outcome? {
                 AccountResponse::Pending => retry.wait().await?,
                 response => return self.verified(&request, response),
@@ -74,6 +79,14 @@ impl Account {
             role,
             server_ahead_ms: self.context.link().map_or(0, |link| link.server_ahead_ms),
         })
+    }
+
+    /// Tickets for more sessions in the user's home.
+    pub(crate) async fn home_tickets(&self) -> Result<Vec<ShareLogin>, AccountError> {
+        let AccountResponse::HomeTickets(tickets) = self.request(AccountRequest::HomeTickets).await? else {
+            return Err(AccountError::UNEXPECTED);
+        };
+        Ok(tickets.iter().filter_map(|ticket| ShareLogin::decode(ticket)).collect())
     }
 
     /// Maps a failure to open a share's session to the closest failure of a login.

@@ -14,6 +14,7 @@ use kfs_config::{Config, ConfigError, Options};
 use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::clock::Clock;
 use proto::keys::KeyFileError;
+use proto::log::Log;
 use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use std::io::IsTerminal;
@@ -74,6 +75,8 @@ pub struct Login {
     pub kafka: KafkaSettings,
     pub user: UserName,
     pub secret: Secret,
+    /// The file that has the secret, if that is a device's.
+    pub credential: Option<PathBuf>,
     pub timeout: Duration,
     pub hard: bool,
     pub journal: Option<JournalConfig>,
@@ -106,7 +109,7 @@ impl Login {
                 (user, Secret::Password(password))
             }
         };
-        Login::with_secret(&config, user, secret)
+        Ok(Login { credential: config.credential.clone(), ..Login::with_secret(&config, user, secret)? })
     }
 
     /// Ignores the user and the secret that the configuration names.
@@ -117,24 +120,27 @@ impl Login {
             kafka = kafka.with_broker_cache(&file);
         }
         let (timeout, hard) = (config.mount.timeout, config.mount.hard);
-        Ok(Login { kafka, user, secret, timeout, hard, journal: None })
+        Ok(Login { kafka, user, secret, credential: None, timeout, hard, journal: None })
     }
 
     /// Connects to the brokers and makes the client's configuration. Blocks for at most the timeout.
     pub fn connect(self) -> anyhow::Result<ClientConfig> {
-        let (prefix, brokers) = (self.kafka.prefix.clone(), self.kafka.brokers.clone());
-        let log = KafkaLog::connect_for_login(self.kafka)?;
-        Ok(ClientConfig {
-            log: Arc::new(log),
-            brokers,
-            prefix,
+        let log = KafkaLog::connect_for_login(self.kafka.clone())?;
+        Ok(self.with_log(Arc::new(log)))
+    }
+
+    pub(crate) fn with_log(self, log: Arc<dyn Log>) -> ClientConfig {
+        ClientConfig {
+            log,
+            brokers: self.kafka.brokers,
+            prefix: self.kafka.prefix,
             user: self.user,
             secret: self.secret,
             timeout: self.timeout,
             hard: self.hard,
             journal: self.journal,
             clock: Clock::default(),
-        })
+        }
     }
 }
 

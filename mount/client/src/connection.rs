@@ -20,6 +20,7 @@ use super::session::{FirstOpen, Handles, QuotaListener, Requests, Session};
 use super::types::{ClientConfig, ClientStatus, ConnectError, JournalStatus};
 use crate::chunks::{Downloader, Uploader};
 use inbox::Inbox;
+pub use inbox::Tap;
 use kfs_base::mutex::lock;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
@@ -52,7 +53,7 @@ pub struct Connection {
     pub names: Arc<NameIndex>,
     session: Arc<Session>,
     retention: Arc<Retention>,
-    inbox: Arc<Inbox>,
+    pub inbox: Arc<Inbox>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -75,6 +76,7 @@ impl Connection {
         config: ClientConfig,
         login: LoggedIn,
         home: Option<&Connection>,
+        is_eager: bool,
         started: Instant,
     ) -> Result<Connection, ConnectError> {
         let timeout = config.timeout;
@@ -92,7 +94,9 @@ impl Connection {
         // The wait for another client's replay may have used up the timeout.
         let started = Instant::now();
         let traffic = home.map_or_else(Arc::default, |home| Arc::clone(&home.context.traffic));
-        let context = Arc::new(ClientContext::new(config, identity, link.server_ahead_ms, traffic));
+        let mut context = ClientContext::new(config, identity, link.server_ahead_ms, traffic);
+        context.is_eager = is_eager && journal.is_none();
+        let context = Arc::new(context);
         let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home);
         let session = || Arc::clone(&this.session);
         let (retention, uploader) = (Arc::clone(&this.retention), Arc::clone(&this.content.uploader));
@@ -115,18 +119,30 @@ impl Connection {
             reconnector.open_session(link, ticket).await?;
             // From here on a failing open is replaced by another login.
             spawn(task::spawn(reconnector.run()));
+            if this.context.is_eager {
+                return Ok(None);
+            }
             let remaining = timeout.saturating_sub(started.elapsed()).max(Duration::from_secs(1));
-            let Ok(Ok((ended, limited))) = tokio::time::timeout(remaining, first_open).await else {
+            let opened = tokio::select! {
+                biased;
+                opened = tokio::time::timeout(remaining, first_open) => opened,
+                // A borrowed ticket may predate a revocation.
+                () = this.context.login_refused() => {
+                    return Err(ConnectError::WrongLogin { user: this.context.config.user.clone() });
+                }
+            };
+            let Ok(Ok((ended, limited))) = opened else {
                 return Err(ConnectError::NoServer {
                     brokers: this.context.config.brokers.clone(),
                     prefix: this.context.config.prefix.clone(),
                     waited: started.elapsed(),
                 });
             };
-            Ok((replayer.adopt(adopted, ended, &mut replay_lock).await?, limited))
+            Ok(Some((replayer.adopt(adopted, ended, &mut replay_lock).await?, limited)))
         };
         let (adopting, limited) = match startup.await {
-            Ok(startup) => startup,
+            Ok(Some(startup)) => startup,
+            Ok(None) => return Ok(this),
             Err(error) => {
                 // Keep the replay lock until the journals are unlocked, so that the next client finds them.
                 match error {
@@ -179,15 +195,22 @@ impl Connection {
     }
 
     pub async fn close(&self) {
+        if self.context.is_eager {
+            self.session.cancel_releases();
+        }
         self.durability.wait_until_durable().await;
-        if self.session.inspect(Core::is_live) {
+        if self.session.inspect(|core| core.status().needs_logout()) {
             // Logging out would report these files as finished. The reports are kept until the logout's reply.
             let mut reports = OpenFiles::reports_of(&self.session.writers.files());
             reports.extend(self.retention.open_files().iter().flat_map(|list| list.reports(Vec::new())));
             let _reports = Vec::from_iter(reports.into_iter().map(|report| self.session.report(report)));
-            let closed = self.session.submit(SessionOp::Close.into());
+            let is_idle = |core: &Core<_>| core.is_live() && core.status().pending().next().is_none();
             // If the logout is lost, the session expires by itself.
-            let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;
+            if self.context.config.log.is_relayed() && self.session.inspect(is_idle) {
+                self.session.notify(SessionOp::Quit);
+            } else {
+                let _ = tokio::time::timeout(CLOSE_WAIT, self.session.submit(SessionOp::Close.into())).await;
+            }
         }
         self.close_locally().await;
     }

@@ -24,6 +24,8 @@ use traffic::Traffic;
 
 pub struct ClientContext {
     pub config: ClientConfig,
+    /// See [`crate::Start::is_eager`].
+    pub is_eager: bool,
     pub identity: Identity,
     pub counters: Counts,
     pub traffic: Arc<Traffic>,
@@ -42,6 +44,7 @@ impl ClientContext {
         let (counters, faults, request_times, link, login_refused, share_changes) = Default::default();
         ClientContext {
             config,
+            is_eager: false,
             identity,
             counters,
             traffic,
@@ -75,6 +78,10 @@ impl ClientContext {
 
     pub fn is_login_refused(&self) -> bool {
         *self.login_refused.borrow()
+    }
+
+    pub async fn login_refused(&self) {
+        drop(self.login_refused.subscribe().wait_for(|is_refused| *is_refused).await);
     }
 
     pub fn set_login_refused(&self, is_refused: bool) {

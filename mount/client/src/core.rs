@@ -149,6 +149,8 @@ pub(crate) struct Core<W> {
     pub round_trips: Option<RoundTrips>,
     /// See [`super::Requests::skip_recalls`].
     pub skips_recalls: bool,
+    /// See [`crate::Start::is_eager`].
+    pub is_eager: bool,
     /// See [`super::Requests::pin`].
     pub pinned: Option<Mark>,
     alarm: Alarm,
@@ -174,6 +176,7 @@ impl<W: Waiter> Core<W> {
             incomplete: IncompleteFiles::default(),
             round_trips: None,
             skips_recalls: false,
+            is_eager: false,
             pinned: None,
             alarm: Alarm::new(u64::MAX),
         }

@@ -38,6 +38,7 @@ mod journal;
 pub mod kafka;
 pub mod keyring;
 mod leases;
+pub mod lending;
 pub mod metrics;
 mod recovery;
 mod reservations;
@@ -65,8 +66,8 @@ pub use reservations::{Quota, Reservation, Spares};
 pub use session::{FirstResponse, Handles, OpenInode, Request, Requests, Submitted, WriteAccess};
 pub use types::{
     AccountError, CallError, ClientConfig, ClientStatus, ConnectError, Counters, Interrupt, JournalConfig,
-    JournalStatus, LastFault, PendingChange, Reply, RequestOptions, Secret, SessionPosition, UsedDelegations,
-    WaitLimit, describe, describe_inode, reply,
+    JournalStatus, LastFault, Loan, PendingChange, Reply, RequestOptions, Secret, SessionPosition, Start,
+    UsedDelegations, WaitLimit, describe, describe_inode, reply,
 };
 
 use connection::Connection;
@@ -102,26 +103,31 @@ impl Client {
     }
 
     /// [`Client::connect`] with the pinned keys in the directory `state`.
-    pub async fn connect_with_state(config: ClientConfig, state: Option<PathBuf>) -> Result<Client, ConnectError> {
+    pub async fn connect_with_state(start: impl Into<Start>, state: Option<PathBuf>) -> Result<Client, ConnectError> {
+        let mut start = start.into();
+        let state = start.loan.as_mut().and_then(|loan| loan.state.take()).or(state);
         let check = |login: &mut auth::LoggedIn| {
             if let Some(state) = state {
                 login.trust = Arc::new(login.trust.with_pins(&state)?);
             }
             Ok(())
         };
-        Client::connect_checked(config, check).await
+        Client::connect_checked(start, check).await
     }
 
     async fn connect_checked(
-        config: ClientConfig,
+        Start { config, loan, is_eager }: Start,
         check: impl FnOnce(&mut auth::LoggedIn) -> anyhow::Result<()>,
     ) -> Result<Client, ConnectError> {
         let started = Instant::now();
         Connection::prepare(&config).await;
-        let mut login = auth::login(&config, config.timeout).await?;
+        let mut login = match loan {
+            Some(loan) => loan.into(),
+            None => auth::login(&config, config.timeout).await?,
+        };
         check(&mut login)
             .map_err(|error| ConnectError::Keys { user: config.user.clone(), reason: error.to_string() })?;
-        Ok(Client { inner: Arc::new(Connection::open(config, login, None, started).await?), home: None })
+        Ok(Client { inner: Arc::new(Connection::open(config, login, None, is_eager, started).await?), home: None })
     }
 
     /// Opens a session in a share over this client's Kafka connections. Close it before this client.
@@ -140,13 +146,8 @@ impl Client {
             login.trust = self.inner.context.identity.trust.clone();
             Ok(())
         };
-        let Some(home) = &self.home else { return Client::connect_checked(config, check).await };
+        let Some(home) = &self.home else { return Client::connect_checked(config.into(), check).await };
         home.open_share_with(self.namespace(), config).await.map_err(|error| home.inner.account.login_error(error))
-    }
-
-    /// [`Client::sibling`] in a share. It needs no login.
-    pub async fn sibling_in(&self, share: NamespaceId) -> Result<Client, AccountError> {
-        self.open_share_with(share, self.sibling_config()).await
     }
 
     pub fn requests(&self) -> &Requests {
@@ -264,7 +265,8 @@ impl Client {
 
     async fn open_share_with(&self, share: NamespaceId, config: ClientConfig) -> Result<Client, AccountError> {
         let login = self.inner.account.share_login(share).await?;
-        let connection = Connection::open(config, login, Some(&self.inner), Instant::now()).await?;
+        let is_eager = self.inner.context.is_eager;
+        let connection = Connection::open(config, login, Some(&self.inner), is_eager, Instant::now()).await?;
         Ok(Client { inner: Arc::new(connection), home: Some(Arc::new(self.clone())) })
     }
 

@@ -34,6 +34,7 @@ use super::leases::{Invalidation, LeaseState};
 use super::retention::Retention;
 use super::types::{CallError, Reply, describe};
 use appends::Appends;
+use batch::Batcher;
 use delivery::Delivery;
 use inodes::OpenInodes;
 use kfs_base::mutex::lock;
@@ -67,6 +68,7 @@ pub struct Session {
     leases: Arc<LeaseState>,
     me: Weak<Session>,
     state: Mutex<State>,
+    batcher: Batcher,
     retention: Arc<Retention>,
     quota: OnceLock<Weak<dyn QuotaListener>>,
     /// Held while polling the appends, which keep only one waker.
@@ -94,6 +96,8 @@ pub trait QuotaListener: Send + Sync {
     fn is_limited(&self, of: Resource) -> bool;
     /// The resource has a quota.
     fn on_quota_set(&self, of: Resource);
+    /// The resource has a quota, and the session has reserved and inherited nothing.
+    fn on_first_session(&self, of: Resource);
     /// A session has replaced an earlier one, under a quota that is known already.
     fn on_new_session(&self, of: Resource);
     /// Returns the unused part of the reservation.
@@ -111,6 +115,7 @@ impl Session {
     ) -> (Arc<Session>, oneshot::Receiver<FirstOpen>) {
         let (opened, first_open) = oneshot::channel();
         let mut core = Core::new(Arc::clone(&leases.table), predecessors, retention.journal().is_some());
+        core.is_eager = context.is_eager;
         if let Some(journal) = &context.config.journal {
             core.retained.fit_journal(journal.max_bytes);
         }
@@ -123,6 +128,7 @@ impl Session {
             leases: Arc::clone(leases),
             me: me.clone(),
             state: Mutex::new(state),
+            batcher: Batcher::default(),
             retention: Arc::clone(retention),
             quota: OnceLock::new(),
             polling: tokio::sync::Mutex::default(),
@@ -309,6 +315,11 @@ impl Session {
                 state.inodes.release(&mut state.core, now_ms, actions);
             }
         });
+    }
+
+    /// Leaves the queued releases to the logout.
+    pub fn cancel_releases(&self) {
+        self.state().inodes.cancel_releases();
     }
 
     /// Lets the server drop the results of ended sessions. A later mount then has only the journal's record of them.
@@ -502,6 +513,9 @@ impl Session {
             (state.link.clone(), state.opened.take())
         };
         self.context.set_link(link);
+        if let Some(quota) = self.quota().filter(|_| self.context.is_eager && first.is_some()) {
+            return Resource::ALL.into_iter().filter(|of| limited[*of]).for_each(|of| quota.on_first_session(of));
+        }
         // The shares may have changed unnoticed, because announcements reach only open sessions.
         self.context.notify_share_change();
         match first {

@@ -11,7 +11,6 @@ mod flush;
 mod losses;
 mod metrics;
 mod read_ahead;
-mod relay;
 mod status;
 
 pub use status::MountStatus;
@@ -24,6 +23,7 @@ use anyhow::Context;
 use budget::UnmountBudget;
 use futures_util::future::{TryFutureExt, join_all};
 use kfs_client::conflicts::Conflicts;
+use kfs_client::lending::Host;
 use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
 use kfs_routing::Volumes;
@@ -34,6 +34,7 @@ use kfs_sys::detach::{DetachError, DetachMode, Detached, detach};
 use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::{MountOptions, Source};
 use kfs_sys::signals::{Signals, Stop};
+use kfs_sys::socket::Channel;
 use kfs_sys::supervisor::Supervisor;
 use kfs_sys::users_of::{SCAN_TIMEOUT, users_of};
 use losses::{LossFinder, Strays};
@@ -41,12 +42,10 @@ use serde_json::json;
 use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 /// How often a drain reports its progress.
@@ -57,6 +56,9 @@ const BUSY_AFTER: Duration = Duration::from_secs(2);
 const MIN_FINAL_DRAIN: Duration = Duration::from_secs(1);
 /// How long the daemon waits for the kernel's last calls around a detach.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a command that borrows the login waits for the mount's buffered writes.
+const LEND_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An attached mount that is serving calls.
 pub struct Mounted {
@@ -73,6 +75,7 @@ pub struct MountServices {
     pub volumes: Arc<Volumes>,
     pub notify: Option<Arc<Notifier>>,
     pub takeover: Takeover,
+    pub host: Arc<Host>,
 }
 
 /// How a mount follows an earlier one on its directory.
@@ -96,7 +99,7 @@ pub enum MountExit {
 impl Mounted {
     /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
     pub fn start(
-        MountServices { volumes, notify, takeover }: MountServices,
+        MountServices { volumes, notify, takeover, host }: MountServices,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
@@ -134,13 +137,13 @@ impl Mounted {
         let strays = exposed.map(|below| Strays::new(below, takeover.strays_dir));
         let losses = LossFinder::start(volumes.clone(), identity.mountpoint(), remote_root(source), strays);
         let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, losses, session_end };
-        mounted.start_control_sockets(source, options, joining);
+        mounted.start_control_sockets(source, options, host, joining);
         Ok(mounted)
     }
 
     /// Starts the control sockets, which check access themselves. If that fails, the mount works but commands cannot
     /// find it.
-    fn start_control_sockets(&self, source: &OsStr, options: &MountOptions, serving: JoinHandle<()>) {
+    fn start_control_sockets(&self, source: &OsStr, options: &MountOptions, host: Arc<Host>, serving: JoinHandle<()>) {
         let hello = Hello::new(&self.identity, source, self.budget.total());
         let hello = Hello { options: options.of_daemon(), ..hello };
         let controlled = Arc::new(Control {
@@ -149,6 +152,7 @@ impl Mounted {
             identity: self.identity.clone(),
             budget: self.budget.clone(),
             losses: self.losses.clone(),
+            host,
             serving,
         });
         let admits_account = options.allow_other && rustix::process::geteuid().is_root();
@@ -425,6 +429,7 @@ struct Control {
     budget: Arc<UnmountBudget>,
     losses: Arc<LossFinder>,
     /// This thread ends when the kernel releases the filesystem.
+    host: Arc<Host>,
     serving: JoinHandle<()>,
 }
 
@@ -501,8 +506,17 @@ impl Controlled for Control {
         Box::pin(self.flush_for(flush::Caller::Account, timeout))
     }
 
-    fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(kfs_engines::remote::relay::serve(relay::MountHost(self.volumes.clone()), stream))
+    fn lend(&self, channel: Channel) -> std::io::Result<()> {
+        let settle = async |fs: Fs| {
+            // The command should see buffered writes. Their errors reach the programs that made them.
+            let _ = fs.flusher().sync_all(LEND_FLUSH_TIMEOUT).await;
+            // After `kfs leave`, the mount could no longer learn that its last changes are stored.
+            if fs.client().namespace().is_share() {
+                fs.client().durability().wait_until_durable().await;
+            }
+        };
+        let settled = futures_util::future::join_all(self.volumes.all().into_iter().map(settle));
+        self.host.lend(channel, async { drop(settled.await) })
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {

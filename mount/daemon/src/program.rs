@@ -16,6 +16,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
 use kfs_base::escape::quoted;
 use kfs_client::connect::{Login, SavedLogin};
+use kfs_client::lending::Host;
 pub use kfs_client::state_dir as journal_dir;
 use kfs_client::{CallError, Client, ConnectError, JournalConfig};
 use kfs_config::{Config, Options};
@@ -528,7 +529,9 @@ fn serve(
                     .as_ref()
                     .map(|dir| dir.join(format!("{}-{}", client.now().secs, std::process::id()))),
             };
-            let services = MountServices { volumes, notify, takeover };
+            let host = Host::new(volumes.home().clone(), prepared.journals.clone());
+            host.offer(&prepared.login);
+            let services = MountServices { volumes, notify, takeover, host };
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
@@ -691,7 +694,7 @@ async fn open(prepared: &PreparedMount, options: &MountOptions) -> anyhow::Resul
 /// Makes the client show the tree at a past moment.
 async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
     // A mount that restarts must show the same tree.
-    let mark = at.clone().fixed().for_client(client).resolve(&Session::Direct(client.clone())).await?;
+    let mark = at.clone().fixed().for_client(client).resolve(&Session(client.clone())).await?;
     anyhow::ensure!(
         mark.id != MarkId::LEGACY,
         "a version from before the upgrade cannot be mounted; use `kfs get --at`"

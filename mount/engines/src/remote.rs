@@ -11,7 +11,6 @@ mod glob;
 mod path;
 mod pipeline;
 pub mod place;
-pub mod relay;
 mod remove;
 pub mod session;
 mod tree;
@@ -34,11 +33,11 @@ pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::{Breakdown, Usage};
 pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};
 
-use kfs_client::{Client, ClientConfig};
+use kfs_client::{Client, Start};
 use session::Session;
 use std::ffi::OsStr;
 
-/// A [`Tree`] on this process's own login, with the client that uploads and the change feed need.
+/// A [`Tree`] with its client.
 #[derive(Clone)]
 pub struct Remote {
     pub client: Client,
@@ -54,10 +53,10 @@ impl std::ops::Deref for Remote {
 }
 
 impl Remote {
-    pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
+    pub async fn connect(start: impl Into<Start>) -> Result<Remote, RemoteError> {
         let client =
-            Client::connect_with_state(config, kfs_client::state_dir()).await.map_err(kfs_client::kafka::root_cause)?;
-        Ok(Remote { tree: Tree::live(Session::Direct(client.clone()), client.root()), client })
+            Client::connect_with_state(start, kfs_client::state_dir()).await.map_err(kfs_client::kafka::root_cause)?;
+        Ok(Remote { tree: Tree::live(Session(client.clone()), client.root()), client })
     }
 
     /// See [`Tree::enter`]. The result is closed with `self`.
@@ -67,7 +66,6 @@ impl Remote {
 
     /// Wraps a tree that was reached from a `Remote`.
     pub(crate) fn of(tree: Tree) -> Remote {
-        let Session::Direct(client) = tree.session.clone() else { unreachable!("a login opens its shares itself") };
-        Remote { client, tree }
+        Remote { client: tree.session.client().clone(), tree }
     }
 }

@@ -89,12 +89,6 @@ impl CachedView {
         Some(Stat { covering: None, ..self.stats.stat(&self.meta.cache().last_attr(ino)?) })
     }
 
-    /// A name's cached attributes, if a valid lease covers them.
-    pub fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
-        let Found::Entry(attr) = self.meta.cached_name(dir, name)? else { return None };
-        Some(attr)
-    }
-
     /// Handles the kernel's `FORGET` of an inode.
     pub fn forgotten(&self, ino: u64) {
         let ino = self.kernel.ino(ino);

@@ -3,7 +3,8 @@
 use super::{Error, ErrorKind, Result};
 use kfs_base::mutex::lock;
 use kfs_client::connect::{Access, Login, load_config};
-use kfs_client::{ClientConfig, LossMark, LostChanges, Unconfirmed};
+use kfs_client::lending::borrow_or_connect;
+use kfs_client::{LossMark, LostChanges, Unconfirmed};
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 
 pub struct Connection {
     home: Remote,
-    config: ClientConfig,
+    login: Login,
     /// All uploads share them, because each takes the temporary files that it does not know for leftovers.
     pub uploaders: Uploaders,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
@@ -55,13 +56,14 @@ pub struct Transfer {
 impl Connection {
     pub fn open(access: &Access, handles: Handles) -> Result<Connection> {
         let login = read_login(access).map_err(|error| Error::new(ErrorKind::Config, error))?;
-        let config = Login { hard: false, ..login }.connect();
+        let login = Login { hard: false, ..login };
+        let start = borrow_or_connect(login.clone(), false);
         super::exit::register_handler();
-        let config = config.map_err(Error::from_engine)?;
+        let start = start.map_err(Error::from_engine)?;
         let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("kfs").enable_all().build()?;
         Ok(Connection {
-            home: runtime.block_on(Box::pin(Remote::connect(config.clone()))).map_err(Error::from_engine)?,
-            config,
+            home: runtime.block_on(Box::pin(Remote::connect(start))).map_err(Error::from_engine)?,
+            login,
             uploaders: match handles {
                 Handles::One => Uploaders::default(),
                 Handles::Many => Uploaders::tagged(format!("{:.16}-", SessionId::random().to_string())),
@@ -97,7 +99,8 @@ impl Connection {
 
     /// Opens another session, which the caller closes.
     pub async fn log_in(&self) -> anyhow::Result<Remote> {
-        Ok(Remote::connect(self.config.clone()).await?)
+        let login = self.login.clone();
+        Ok(Remote::connect(tokio::task::spawn_blocking(|| borrow_or_connect(login, false)).await??).await?)
     }
 
     pub fn close(&self) -> Result<()> {
@@ -115,7 +118,7 @@ impl Connection {
         self.closing.send_replace(());
         let log_out = async || {
             // Open writers need the session to remove their uploads.
-            let _ = tokio::time::timeout(self.config.timeout, self.closing.closed()).await;
+            let _ = tokio::time::timeout(self.login.timeout, self.closing.closed()).await;
             self.home.close().await;
         };
         thread::scope(|scope| {

@@ -3,14 +3,15 @@
 //! Stdin is a socket on which Python passes one more socket for each call or open file. Each gets a thread, and all share
 //! one login. Closing such a socket cancels its work and discards its upload. The process ends with stdin or its parent.
 
-mod channel;
 mod lists;
+mod replies;
 mod requests;
 
 use crate::{Kfs, Result};
-use channel::{Channel, receive_descriptor};
 use clap::Parser;
 use kfs_client::connect::Access;
+use kfs_sys::socket::{self, Channel};
+use replies::receive_descriptor;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use std::ffi::OsString;
@@ -21,7 +22,9 @@ use std::thread;
 use std::time::Duration;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
-const PROTOCOL: u32 = 4;
+const PROTOCOL: u32 = 5;
+/// Enough for the paths of a million files.
+const MAX_REQUEST_BYTES: usize = 256 << 20;
 /// A process that C code has forked from Python can keep stdin open, so the parent is checked too.
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this, the session expires instead.
@@ -45,18 +48,22 @@ pub fn serve(args: &[OsString]) -> anyhow::Result<()> {
         .map_err(|_| anyhow::anyhow!("stdin is not a socket; only the Python package can start this command"))?;
     // The first channel logs in, so that this thread can notice Python's exit meanwhile.
     let login = Arc::new(OnceLock::<Result<Kfs>>::new());
-    while parent_id() == parent {
-        let socket = match receive_descriptor(&control) {
-            Ok(Some(socket)) => socket,
-            // Without a descriptor or a thread to spare, the socket closes, which Python reports.
-            Ok(None) | Err(Errno::AGAIN | Errno::INTR) => continue,
-            Err(_) => break,
-        };
-        let (login, access) = (Arc::clone(&login), access.clone());
-        let _ = thread::Builder::new().name("kfs-python".to_owned()).spawn(move || {
-            requests::serve(login.get_or_init(|| Kfs::connect_only_handle(&access)), &Channel::new(socket.into()))
-        });
-    }
+    let channels = std::iter::from_fn(|| {
+        while parent_id() == parent {
+            match receive_descriptor(&control) {
+                Ok(Some(socket)) => return Some(Channel::new(socket.into()).with_limit(MAX_REQUEST_BYTES)),
+                // Without a descriptor to spare, the socket closes, which Python reports.
+                Ok(None) | Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(_) => break,
+            }
+        }
+        None
+    });
+    let shared = Arc::clone(&login);
+    // The limit on descriptors bounds the open files.
+    socket::serve(channels, usize::MAX, move |channel| {
+        requests::serve(shared.get_or_init(|| Kfs::connect_only_handle(&access)), &channel)
+    });
     let (done, logout) = mpsc::channel();
     thread::Builder::new().spawn(move || match login.get() {
         Some(Ok(kfs)) => done.send(kfs.log_out()),

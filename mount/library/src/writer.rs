@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{fmt, mem};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// A writer that is idle for this long gives up its part of the upload window.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -163,7 +163,11 @@ async fn upload(
             _ = closing.changed() => bail!("the handle was closed before the commit"),
         }
     };
+    let opened = Instant::now();
     let first = receive().await?;
+    // A log may have been rotated meanwhile, so a later append looks its name up again.
+    let is_late = intent == Intent::Append && opened.elapsed() >= IDLE_TIMEOUT;
+    let target = &Target { overwrite: if is_late { Overwrite::Always } else { target.overwrite }, ..target.clone() };
     let allowance = match &first {
         Some(Block::Data(content)) if content.len() == CHUNK_BYTES => {
             uploader.temporaries.sweep(target.dir, 0, &[]).await;

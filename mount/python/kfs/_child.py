@@ -12,7 +12,6 @@ import os
 import shutil
 import signal
 import socket
-import struct
 import subprocess
 import threading
 import weakref
@@ -25,8 +24,8 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/library/src/python.rs.
-PROTOCOL = 4
-_LENGTHS = struct.Struct("<II")
+PROTOCOL = 5
+_PEEK_BYTES = 4096
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30
 #: Longer than the child's own limit on its logout.
@@ -48,7 +47,7 @@ class Login:
 
 
 class Channel:
-    """A socket to the child. See mount/library/src/python/channel.rs for its frames."""
+    """A socket to the child. See mount/sys/src/socket.rs for its messages."""
 
     def __init__(self, login: Login) -> None:
         with _lock:
@@ -89,20 +88,29 @@ class Channel:
             yield header["part"], self.read(size)
 
     def send(self, op: str, payload: bytes | bytearray | memoryview = b"", **arguments: object) -> None:
-        header = json.dumps({"op": op, **arguments}).encode()
+        length = f"{len(payload)} " if payload else ""
+        line = (length + json.dumps({"op": op, **arguments}) + "\n").encode()
         if self.closed:
             raise ConnectionError(errno.ENOTCONN, "this file was interrupted or inherited by a fork; open it again")
         try:
-            self._socket.sendall(_LENGTHS.pack(len(header), len(payload)) + header, socket.MSG_NOSIGNAL)
+            self._socket.sendall(line, socket.MSG_NOSIGNAL)
             if payload:
                 self._socket.sendall(payload, socket.MSG_NOSIGNAL)
         except ConnectionError:
             raise self._child.explain_loss() from None
 
     def receive(self) -> tuple[dict[str, Any], int]:
-        """Returns the next frame's header and the size of its payload, which the caller must read."""
-        header_size, payload_size = _LENGTHS.unpack(self.read(_LENGTHS.size))
-        return json.loads(self.read(header_size)), payload_size
+        """Returns the next message and the size of its payload, which the caller must read."""
+        line = bytearray()
+        while not line.endswith(b"\n"):
+            try:
+                waiting = self._socket.recv(_PEEK_BYTES, socket.MSG_PEEK)
+            except ConnectionError:
+                waiting = b""
+            # At the end of the connection, the read of one byte fails.
+            line += self.read(waiting.find(b"\n") + 1 or len(waiting) or 1)
+        start = line.index(b"{")
+        return json.loads(line[start:]), int(line[:start] or b"0")
 
     def check(self, header: dict[str, Any]) -> dict[str, Any]:
         if "error" not in header:

@@ -19,7 +19,7 @@ pub async fn enter(home: &Client, path: &Path, journals: Option<&JournalConfig>)
             return Ok(Place::Home);
         }
         shares.retain(is_visible);
-        locate(&Session::Direct(home.clone()), &names, &shares).await
+        locate(&Session(home.clone()), &names, &shares).await
     };
     // This timeout comes first, so that `hard` does not hang and `bg` recognises an outage.
     let place = tokio::select! {

@@ -529,7 +529,7 @@ impl Volumes {
 /// Uses another session, which is never pinned, and whose changes invalidate the mount's caches.
 async fn register(home: &Client) -> anyhow::Result<()> {
     let client = home.sibling().await?;
-    let tree = Tree::live(Session::Direct(client.clone()), client.root());
+    let tree = Tree::live(Session(client.clone()), client.root());
     let listed = tree.shares().await;
     client.close().await;
     Ok(listed.map(drop)?)

@@ -2,11 +2,12 @@
 
 mod departures;
 mod freshness;
+mod resume;
 mod retry;
 mod waiters;
 mod watcher;
 
-pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
+pub use {departures::*, freshness::*, resume::*, retry::*, waiters::*, watcher::*};
 
 use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;
@@ -45,18 +46,13 @@ pub struct Queue {
     quiet_at: Option<Instant>,
 }
 
-/// A user's command to a running sync. The values are sent over its socket.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
+/// A user's command to a running sync.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Request {
-    AllowDeletes = b'a',
-    UndoDeletes = b'u',
-    AllowUploads = b'p',
-    Revert = b'r',
-}
-
-impl Request {
-    pub const ALL: [Request; 4] = [Request::AllowDeletes, Request::UndoDeletes, Request::AllowUploads, Request::Revert];
+    AllowDeletes,
+    UndoDeletes,
+    AllowUploads,
+    Revert,
 }
 
 impl Events {

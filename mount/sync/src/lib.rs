@@ -48,6 +48,7 @@ pub use syncer::start::prepare;
 use anyhow::{Result, ensure};
 use kfs_client::ConnectError;
 use kfs_client::connect::Login;
+use kfs_client::lending::borrow_or_connect;
 use kfs_engines::remote::{Remote, RemoteError};
 use kfs_engines::transfer::own_files::OwnFiles;
 use status::Monitor;
@@ -85,8 +86,9 @@ pub async fn connect(login: Login, monitor: &Monitor, retries: bool) -> Result<R
     let mut has_waited = false;
     loop {
         let login = login.clone();
-        let attempt =
-            async { anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(|| login.connect()).await??).await?) };
+        // A sync that keeps running is a host itself.
+        let start = move || if login.hard { Ok(login.connect()?.into()) } else { borrow_or_connect(login, true) };
+        let attempt = async { anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?) };
         let error = match attempt.await {
             Ok(remote) => return Ok(remote),
             Err(error) => error,

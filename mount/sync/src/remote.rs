@@ -121,7 +121,7 @@ impl Namespaces {
 
     pub fn home(&self) -> Tree {
         let client = self.top.client.home();
-        Tree::live(Session::Direct(client.clone()), client.root())
+        Tree::live(Session(client.clone()), client.root())
     }
 
     pub fn shares(&self) -> impl Iterator<Item = &Namespace> {
@@ -283,7 +283,7 @@ impl Namespaces {
 
 impl Namespace {
     fn new(tree: Tree, tag: &str) -> Namespace {
-        let Session::Direct(client) = tree.session.clone() else { unreachable!("sync has its own login") };
+        let client = tree.session.client().clone();
         let (uploader, is_read_only) = (Uploader::tagged(client.clone(), tag), !client.role().can_write());
         Namespace { client, tree, uploader, is_read_only, tasks: JoinSet::new() }
     }

@@ -105,6 +105,8 @@ struct Backlog {
     wanted: BTreeMap<RelPath, BTreeSet<RelPath>>,
     /// The directories that need a listing from the server.
     remote: BTreeMap<Ino, Dir>,
+    /// The entries that were looked up before the scan reached their directories.
+    ahead: remote::Ahead,
     local: Vec<Dir>,
     moved: Vec<Dir>,
 }
@@ -169,9 +171,10 @@ impl Scanner<'_> {
             layers: Vec::new(),
             is_paused: false,
             is_read_only: namespaces.top.is_read_only,
-            is_fresh: false,
+            is_fresh: self.freshness.is_fresh(&RelPath::default()),
             may_have_moved: false,
         };
+        backlog.ahead = remote::look_ahead(namespaces, self.known_dirs(remote, &backlog.wanted)?).await?;
         self.enqueue(root, &mut backlog);
         loop {
             if let Some(dir) = backlog.local.pop() {
@@ -186,6 +189,21 @@ impl Scanner<'_> {
             self.found.items.entry(dir.path).and_modify(|item| item.is_pruned = true);
         }
         Ok(self.found)
+    }
+
+    /// The directories that lead to the scope, as the base has them, with their wanted entries. Parents come first.
+    fn known_dirs<'w>(
+        &self,
+        root: Option<Ino>,
+        wanted: &'w BTreeMap<RelPath, BTreeSet<RelPath>>,
+    ) -> Result<Vec<(Ino, &'w RelPath, &'w BTreeSet<RelPath>)>> {
+        let is_partial = |dir: &RelPath| !self.scope.covers_tree(dir) && !self.freshness.is_fresh(dir);
+        let mut known = Vec::new();
+        for (dir, only) in wanted.iter().filter(|(dir, _)| is_partial(dir)).take(LISTINGS_IN_FLIGHT) {
+            let node = self.base.get(dir)?.map(|base| base.nodes.remote).filter(Node::is_dir);
+            known.extend(if dir.is_root() { root } else { node.map(|node| node.ino()) }.map(|ino| (ino, dir, only)));
+        }
+        Ok(known)
     }
 
     fn enqueue(&mut self, mut dir: Dir, backlog: &mut Backlog) {
@@ -230,7 +248,9 @@ impl Scanner<'_> {
             let others = backlog.remote.extract_if(.., joins).take(if walks(&first) { size - 1 } else { 0 });
             groups.push(Vec::from_iter(std::iter::once(first).chain(others.map(|(_, dir)| dir))));
         }
-        let replies = join_all(groups.iter().map(|dirs| remote::list(namespaces, dirs, walks(&dirs[0])))).await;
+        let list =
+            groups.iter().map(|dirs| remote::list(namespaces, dirs, backlog.ahead.take(&dirs[0]), walks(&dirs[0])));
+        let replies = join_all(list).await;
         for (mut dirs, reply) in groups.into_iter().zip(replies) {
             let listings = match reply {
                 Err(RemoteError::NotFound { .. }) => {

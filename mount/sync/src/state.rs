@@ -80,6 +80,7 @@ pub enum Note {
     Secrets = 20,
     WithheldCauses = 21,
     ShareKeys = 31,
+    Bookmark = 32,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

@@ -7,7 +7,6 @@ pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
 mod questions;
-pub mod relay;
 
 pub use questions::Question;
 
@@ -18,19 +17,22 @@ use crate::privacy::Lookout;
 use crate::safety::held_message;
 use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
-use commands::Commands;
+use commands::{Answer, Commands};
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use kfs_client::Client;
 use kfs_client::Speed;
+use kfs_client::lending::Host;
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
+use kfs_sys::control::RELEASE;
+use kfs_sys::socket::{Channel, Server};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -40,9 +42,24 @@ use std::time::Duration;
 /// Stays after sync exits: other commands trust a pairing only beside it.
 pub const SOCKET_FILE: &str = "control";
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A suspended sync delays a command's own login this long.
+const BORROW_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const MAX_LISTED: usize = 100;
-/// Asks a running sync for its report, which is also the reply to each [`Request`].
-const QUERY: u8 = b's';
+
+/// A command's message to a running sync.
+#[derive(Serialize, Deserialize)]
+enum Ask {
+    /// → [`Report`], after taking the request if there is one.
+    Report(Option<Request>),
+    /// → [`crate::events::Verdict`].
+    Flush,
+    /// → `Option<Lag>`.
+    Wait(BTreeSet<RelPath>),
+    /// → `null`.
+    Answer(Answer),
+    /// → `null`, and then a loan. Sync hangs up on another release.
+    Borrow { release: String },
+}
 
 /// The output of `--json`. All text is escaped for terminals.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -130,7 +147,8 @@ pub struct Monitor {
 struct Live {
     report: Report,
     client: Option<Client>,
-    relay: Option<relay::SyncHost>,
+    host: Option<Arc<Host>>,
+    server: Option<Server>,
     progress: WeakProgressBar,
 }
 
@@ -144,7 +162,7 @@ pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
 pub fn read(dir: &Path) -> Result<Option<Report>> {
     let dir = std::path::absolute(dir)?;
     let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
-    Ok(Some(match request(&dir, QUERY) {
+    Ok(Some(match request(&dir, None) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
             Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, speed: None, ..saved(&dir) }
                 .with_pairing(&dir, &pairing)
@@ -154,12 +172,12 @@ pub fn read(dir: &Path) -> Result<Option<Report>> {
 }
 
 pub fn is_running(dir: &Path) -> bool {
-    request(dir, QUERY).is_ok()
+    request(dir, None).is_ok()
 }
 
 /// Whether sync may still have to move `path` or a directory above it. `None` if no sync is running.
 pub(super) fn is_behind(dir: &Path, path: &RelPath) -> Option<bool> {
-    let report = request(dir, QUERY).ok()?;
+    let report = request(dir, None).ok()?;
     let is_pending = |above: RelPath| report.pending.items.iter().any(|line| line.path == above.to_string());
     Some(match report.state {
         Phase::Syncing => path.ancestry().any(is_pending),
@@ -170,11 +188,18 @@ pub(super) fn is_behind(dir: &Path, path: &RelPath) -> Option<bool> {
 /// Returns whether a running sync has taken the requests.
 pub fn send_requests(dir: &Path, requests: &[Request]) -> Result<bool> {
     for sent in requests {
-        let Ok(report) = request(dir, *sent as u8) else { return Ok(false) };
+        let Ok(report) = request(dir, Some(*sent)) else { return Ok(false) };
         let is_one_way = report.direction != Direction::TwoWay || report.read_only;
         ensure!(*sent != Request::Revert || is_one_way, NOTHING_TO_REVERT);
     }
     Ok(!requests.is_empty())
+}
+
+/// A connection for [`kfs_client::lending::borrow_from`]. `None` if the command has to log in itself.
+pub fn borrow(dir: &Path) -> Option<Channel> {
+    let channel = send(dir, &Ask::Borrow { release: RELEASE.to_owned() }).ok()?;
+    // Another user who can write to the folder could have put a socket there.
+    (is_own(&channel) && channel.receive::<()>(BORROW_TIMEOUT).is_ok()).then_some(channel)
 }
 
 /// The caller holds the folder's lock.
@@ -183,26 +208,35 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
         let _ = fs::remove_file(&socket);
         UnixListener::bind(socket)
     })?;
-    let answer = move |mut stream: UnixStream| {
-        let mut request = [0];
-        stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_write_timeout(Some(TIMEOUT)))?;
-        stream.read_exact(&mut request)?;
-        if request == [flush::REQUEST] {
-            return flush::enqueue(stream, &monitor);
+    let answering = Arc::clone(&monitor);
+    let server =
+        Server::start(listener, rustix::process::geteuid().as_raw(), move |channel| answer(channel, &answering))?;
+    lock(&monitor.live).server = Some(server);
+    Ok(())
+}
+
+fn answer(channel: Channel, monitor: &Monitor) -> io::Result<()> {
+    match channel.receive(TIMEOUT)? {
+        Ask::Report(request) => {
+            request.inspect(|request| monitor.events.push(|queue| _ = queue.requests.insert(*request)));
+            channel.send(&monitor.report())?;
         }
-        if request == [commands::REQUEST] {
-            return commands::accept(stream, &monitor);
+        Ask::Flush => flush::enqueue(channel, monitor),
+        Ask::Wait(paths) => commands::enqueue(channel, paths, monitor),
+        Ask::Answer(answer) => {
+            answer.enqueue(monitor);
+            channel.send(&())?;
         }
-        if request == [relay::REQUEST] {
-            return relay::accept(stream, &monitor);
+        Ask::Borrow { release } => {
+            let host = lock(&monitor.live).host.clone();
+            // The user may have a newer login or address than a sync that is offline.
+            if let Some(host) = host.filter(|host| release == RELEASE && is_own(&channel) && host.is_online()) {
+                channel.send(&())?;
+                host.lend(channel, async {})?;
+            }
         }
-        if let Some(known) = Request::ALL.into_iter().find(|known| [*known as u8] == request) {
-            monitor.events.push(|queue| _ = queue.requests.insert(known));
-        }
-        stream.write_all(&serde_json::to_vec(&monitor.report())?)
-    };
-    let accept = move || listener.incoming().flatten().for_each(|stream| drop(answer(stream)));
-    std::thread::Builder::new().name("kfs-status".to_owned()).spawn(accept).map(drop)
+    }
+    Ok(())
 }
 
 /// Whether a sync has run and ended in this folder.
@@ -222,15 +256,19 @@ fn saved(dir: &Path) -> Report {
     }
 }
 
-fn request(dir: &Path, request: u8) -> io::Result<Report> {
-    Ok(serde_json::from_reader(io::BufReader::new(send(dir, request, TIMEOUT)?))?)
+fn request(dir: &Path, request: Option<Request>) -> io::Result<Report> {
+    send(dir, &Ask::Report(request))?.receive(TIMEOUT)
 }
 
-/// Connects to the running sync, and sends the first byte of an exchange.
-fn send(dir: &Path, request: u8, timeout: Duration) -> io::Result<UnixStream> {
-    let mut stream = with_socket(dir, UnixStream::connect)?;
-    stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout)))?;
-    stream.write_all(&[request]).map(|()| stream)
+fn send(dir: &Path, ask: &Ask) -> io::Result<Channel> {
+    let stream = with_socket(dir, UnixStream::connect)?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let channel = Channel::new(stream);
+    channel.send(ask).map(|()| channel)
+}
+
+fn is_own(channel: &Channel) -> bool {
+    channel.peer_uid() == Some(rustix::process::geteuid().as_raw())
 }
 
 /// A socket's path is limited to 107 bytes, so it goes through a descriptor.
@@ -269,6 +307,11 @@ impl Monitor {
 
     pub fn set_client(&self, client: Client) {
         lock(&self.live).client = Some(client);
+    }
+
+    /// Lends the login to commands in the folder. Call this only in a sync that keeps running: its exit interrupts them.
+    pub fn set_host(&self, host: Arc<Host>) {
+        lock(&self.live).host = Some(host);
     }
 
     pub fn set_progress(&self, progress: &ProgressBar) {

@@ -9,7 +9,7 @@ pub mod start;
 use crate::apply::ledger::{Ledger, RolledBack};
 use crate::apply::transfers::Transfers;
 use crate::apply::unclosed::Overwrites;
-use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
+use crate::events::{LocalWatcher, Queue, Request, Resume, Retries, Waiters};
 use crate::local::{Disk, conflict};
 use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
 use crate::plan::{Action, Plan, plan};
@@ -112,6 +112,7 @@ impl<'a> Syncer<'a> {
             ));
         }
         self.ledger.recover(&self.disk, &self.remote).await?;
+        let resume = if self.args.once { Some(self.resume().await?) } else { None };
         let (mut rounds, lookout) = (0, Arc::clone(&self.monitor.lookout));
         let unsent = Rc::clone(&self.survey.unsent);
         loop {
@@ -162,7 +163,19 @@ impl<'a> Syncer<'a> {
         let failed = self.retries.reported().count();
         let paths = if failed == 1 { "path was" } else { "paths were" };
         ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
+        if let Some(resume) = resume.filter(|_| self.pending(&[]).next().is_none() && self.survey.skipped.is_empty()) {
+            let hidden = self.survey.freshness.hidden().chain(&self.survey.ignored).chain(self.differences.paths());
+            resume.save(hidden.cloned().collect(), &mut self.ledger.state)?;
+        }
         Ok(())
+    }
+
+    async fn resume(&mut self) -> Result<Resume> {
+        let tree = &self.remote.top.tree;
+        let root = tree.feed_path(&self.pairing.remote)?;
+        let (resume, hidden) = Resume::begin(&tree.session, root, &mut self.ledger.state).await?;
+        self.survey.freshness.resumed = hidden.filter(|_| self.merge.is_none() && self.args.requests.is_empty());
+        Ok(resume)
     }
 
     /// Passes the next step of each path to `print`.

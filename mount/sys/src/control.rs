@@ -4,15 +4,14 @@
 //!   and the peer's credentials enforce.
 //! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the
 //!   login.
-//! * The daemon first sends a [`Hello`] as one JSON line. Then each request is one line, and its reply one or more.
-//!   Lines and waits are bounded.
+//! * The daemon first sends a [`Hello`]. Then each request gets one or more replies.
 //! * The socket lasts as long as the daemon, so a detached mount that still drains can be reached.
 //! * The daemon's side is [`server::ControlServer`]. The client's side, in this file, needs no runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, DirEntry, File, Metadata, TryLockError};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -23,8 +22,10 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::mountinfo::{MountEntry, MountIdentity, at, read, resolve};
+use super::socket::Channel;
 use kfs_base::escape::shown;
 
+pub mod logins;
 pub mod server;
 pub mod waiting;
 
@@ -32,8 +33,6 @@ pub mod waiting;
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 /// How long a client waits for the daemon's first line, or for a status.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Lets a client read a greeting that has already arrived, even after the deadline.
-const MIN_HELLO_WAIT: Duration = Duration::from_millis(10);
 /// How long a mount waits for this user's concurrent mounts.
 const MOUNT_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between attempts to take a file lock.
@@ -44,8 +43,8 @@ const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
 /// The protocol version. Raise it only for a change that older clients cannot parse.
 const VERSION: u32 = 1;
 /// This program's release. A mount or sync lends its login only to commands of the same one. Between releases, raise
-/// the last number with each change to the relay's messages.
-pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+2");
+/// the last number with each change to the messages of a loan.
+pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+3");
 const OTHER_RELEASE: &str = "it runs another release of kfs; use that release, or run `kfs-mount --replace` on its directory with the newer one";
 
 /// The daemon's first line.
@@ -140,8 +139,7 @@ enum Request {
     },
     User,
     /// The command's [`RELEASE`] must be the daemon's.
-    Relay {
-        #[serde(default)]
+    Borrow {
         release: String,
     },
 }
@@ -154,7 +152,7 @@ enum Reply {
     Drained(Pending),
     Flushed(Result<(), String>),
     User(Option<MountUser>),
-    Relaying,
+    Lending,
     Error(String),
 }
 
@@ -298,7 +296,7 @@ fn socket_prefix(mountpoint: &Path) -> String {
 /// A control connection to one daemon.
 #[derive(Debug)]
 pub struct Connection {
-    stream: BufReader<UnixStream>,
+    channel: Channel,
     hello: Hello,
     process: Option<OwnedFd>,
 }
@@ -385,15 +383,15 @@ pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlErr
 
 fn connect_for_uid(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {
     let prefix = mountpoint.map(socket_prefix).unwrap_or_default();
-    connect_responsive(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix)), uid)
+    connect_responsive(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix, "sock")), uid)
 }
 
-fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+fn sockets(dir: &Path, prefix: &str, suffix: &str) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let is_ours = |entry: &DirEntry| {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        name.starts_with(prefix) && name.ends_with(".sock")
+        name.starts_with(prefix) && name.ends_with(suffix)
     };
     entries.flatten().take(SOCKETS_MAX).filter(is_ours).map(|entry| entry.path()).collect()
 }
@@ -403,8 +401,7 @@ fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
 fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<Connection> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
     let connecting: Vec<Connecting> = sockets.filter_map(|path| Connecting::connect(&path, uid).ok()).collect();
-    let hello = |connecting: Connecting| connecting.hello(deadline.max(Instant::now() + MIN_HELLO_WAIT)).ok();
-    connecting.into_iter().filter_map(hello).collect()
+    connecting.into_iter().filter_map(|connecting| connecting.hello(deadline).ok()).collect()
 }
 
 /// A connection whose greeting has not been read yet.
@@ -435,12 +432,12 @@ impl Connecting {
     }
 
     fn hello(self, deadline: Instant) -> io::Result<Connection> {
-        let mut stream = BufReader::new(self.stream);
-        let hello: Hello = serde_json::from_str(&read_line(&mut stream, deadline)?)?;
+        let channel = Channel::new(self.stream).with_limit(LINE_BYTES_MAX);
+        let hello: Hello = channel.receive(deadline.saturating_duration_since(Instant::now()))?;
         if hello.version != VERSION {
             return Err(io::Error::other(format!("unsupported control protocol version {}", hello.version)));
         }
-        Ok(Connection { stream, hello, process: self.process })
+        Ok(Connection { channel, hello, process: self.process })
     }
 }
 
@@ -495,14 +492,14 @@ impl Connection {
         }
     }
 
-    /// Switches the connection to the protocol of [`server::Controlled::relay`]. Fails for a mount of another release.
-    pub fn into_relay(mut self) -> Result<UnixStream, ControlError> {
+    /// Hands the connection to [`server::Controlled::lend`]. Fails for a mount of another release.
+    pub fn into_loan(mut self) -> Result<Channel, ControlError> {
         if !self.hello.is_this_release() {
             return Err(self.failed(Ok(Reply::Error(OTHER_RELEASE.to_owned())), ANSWER_TIMEOUT));
         }
-        let request = Request::Relay { release: RELEASE.to_owned() };
+        let request = Request::Borrow { release: RELEASE.to_owned() };
         match self.send(&request).and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT)) {
-            Ok(Reply::Relaying) => Ok(self.stream.into_inner()),
+            Ok(Reply::Lending) => Ok(self.channel),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
@@ -525,13 +522,11 @@ impl Connection {
     }
 
     fn send(&mut self, request: &Request) -> io::Result<()> {
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        self.stream.get_mut().write_all(&line)
+        self.channel.send(request)
     }
 
     fn read_reply(&mut self, deadline: Instant) -> io::Result<Reply> {
-        Ok(serde_json::from_str(&read_line(&mut self.stream, deadline)?)?)
+        self.channel.receive(deadline.saturating_duration_since(Instant::now()))
     }
 
     fn failed(&self, reply: io::Result<Reply>, waited: Duration) -> ControlError {
@@ -541,30 +536,6 @@ impl Connection {
             Ok(_) => ControlError::Broken { mountpoint, pid, why: io::Error::other("unexpected reply") },
             Err(e) if e.kind() == io::ErrorKind::TimedOut => ControlError::Silent { mountpoint, pid, waited },
             Err(why) => ControlError::Broken { mountpoint, pid, why },
-        }
-    }
-}
-
-/// Reads one line, not beyond `deadline` nor [`LINE_BYTES_MAX`].
-fn read_line(stream: &mut BufReader<UnixStream>, deadline: Instant) -> io::Result<String> {
-    let mut line = Vec::new();
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        stream.get_ref().set_read_timeout(Some(left))?;
-        let max_bytes = (LINE_BYTES_MAX - line.len()) as u64;
-        match stream.by_ref().take(max_bytes).read_until(b'\n', &mut line) {
-            Ok(_) if line.ends_with(b"\n") => {
-                line.pop();
-                return String::from_utf8(line).map_err(io::Error::other);
-            }
-            Ok(_) if line.len() >= LINE_BYTES_MAX => return Err(io::Error::other("the reply is too long")),
-            Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(io::ErrorKind::TimedOut.into()),
-            Err(e) => return Err(e),
         }
     }
 }
@@ -584,12 +555,11 @@ mod tests {
         let mount = MountIdentity::of(&mounts[0]).expect("it is there");
         let hello = Hello::new(&mount, OsStr::new("kfs"), Duration::ZERO);
         let daemon_thread = std::thread::spawn(move || {
-            let (mut stream, _) = daemon.accept().expect("is called");
-            let line = serde_json::to_string(&hello).expect("has an encoding");
-            stream.write_all(format!("{line}\n").as_bytes()).expect("says who it is");
+            Channel::new(daemon.accept().expect("is called").0).send(&hello).expect("says who it is");
         });
         let begun = Instant::now();
-        let found = connect_responsive(sockets(dir.path(), "m").into_iter(), rustix::process::geteuid().as_raw());
+        let found =
+            connect_responsive(sockets(dir.path(), "m", "sock").into_iter(), rustix::process::geteuid().as_raw());
         assert_eq!(found.len(), 1);
         assert!(begun.elapsed() < ANSWER_TIMEOUT * 5, "each was waited for");
         daemon_thread.join().expect("answers");

@@ -98,6 +98,26 @@ pub fn daemonize() -> Result<Side, DaemonError> {
     }
 }
 
+/// Continues in a background process that holds no terminal, directory or descriptor of the caller, which exits.
+/// Returns what standard input was. Call it before any thread exists and with no file open.
+pub fn detach() -> Result<OwnedFd, DaemonError> {
+    single_threaded()?;
+    // SAFETY: there is one thread only, so the child may do everything that the parent could.
+    match unsafe { libc::fork() } {
+        -1 => return Err(io::Error::last_os_error().into()),
+        0 => {}
+        _ => std::process::exit(0),
+    }
+    rustix::process::setsid().map_err(io::Error::from)?;
+    let input = io::stdin().as_fd().try_clone_to_owned()?;
+    close_all_but(input.as_fd())?;
+    replace_stdio(&[0, 1, 2], None)?;
+    std::env::set_current_dir("/")?;
+    // Python's child process blocks the signals that end a job.
+    nix::sys::signal::SigSet::empty().thread_set_mask().map_err(io::Error::from)?;
+    Ok(input)
+}
+
 impl Waiting {
     /// Waits until the daemon reports or exits.
     pub fn wait(self) -> Outcome {

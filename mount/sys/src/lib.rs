@@ -9,6 +9,7 @@
 //! | [`attach`], [`detach`] | Mounts and unmounts |
 //! | [`daemon`], [`supervisor`] | Starts the background process, and restarts it after a crash |
 //! | [`exposed`] | Finds files that were saved below a restarting mount |
+//! | [`socket`] | The protocol and the server loop of all local sockets |
 //! | [`control`] | The socket for `kfs status`, flushes and the drain before an unmount |
 //! | [`signals`], [`interrupt`] | Signals to the daemon, and to programs that wait for it |
 //! | [`users_of`] | Finds the processes that keep a mount busy |
@@ -104,6 +105,7 @@ pub mod options;
 pub mod process;
 pub mod rate;
 pub mod signals;
+pub mod socket;
 pub mod supervisor;
 pub mod syscall;
 pub mod systemd;

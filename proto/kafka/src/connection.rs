@@ -29,6 +29,10 @@ const MAX_SAMPLE_GAP: Duration = Duration::from_secs(5);
 
 /// How long a connection may take. A broker that accepts four a second needs 12.5 s for its queue of 50.
 pub(crate) const SETUP_TIMEOUT: Duration = Duration::from_secs(24);
+
+/// More than a login's request, and less than its reply. A fetch that returned the client's own record alone would cost
+/// a round trip.
+pub const LOGIN_FETCH_BYTES: usize = 830;
 /// Routers drop idle connections silently, and a suspended machine sends no keepalives.
 pub(crate) const PRODUCER_IDLE_LIMIT: Duration = Duration::from_secs(100);
 

@@ -26,7 +26,7 @@ mod tests;
 pub mod view;
 
 pub use admin::topics::{create_topics, missing_topics, topic_commands};
-pub use io::adapter::KafkaLog;
+pub use io::adapter::{KafkaLog, MIN_PREPARED_BYTES};
 pub use settings::baseline::CONFIG_READER;
 pub use settings::{KafkaSettings, is_secret};
 pub use sockets::client::check_property;

@@ -15,7 +15,7 @@ use std::time::Duration;
 const LAYOUT_PROPERTY: &str = "kfs.layout";
 
 /// The settings for connecting to a Kafka cluster.
-#[derive(Clone)]
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub struct KafkaSettings {
     /// `HOST:PORT[,HOST:PORT...]`
     pub brokers: String,

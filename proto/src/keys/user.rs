@@ -92,7 +92,7 @@ const RECOVERY_FILE: SecretFile = SecretFile {
 };
 
 /// An X25519 key pair for HPKE: a user's, or a cluster's recovery pair.
-#[derive(Clone, Zeroize, ZeroizeOnDrop)]
+#[derive(Clone, Zeroize, ZeroizeOnDrop, Serialize, Deserialize)]
 pub struct KeyPair {
     private: [u8; 32],
     #[zeroize(skip)]
@@ -215,7 +215,7 @@ impl fmt::Debug for KeyPair {
 }
 
 /// One generation of a namespace's key. Old generations are kept to decrypt older content.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NamespaceKey {
     /// The key generation. It increases when a user must lose access to future content.
     pub epoch: u32,

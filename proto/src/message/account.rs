@@ -44,13 +44,15 @@ pub enum AccountRequest {
     ShareRoots,
     /// From machine version 8. Fails if the share has changed since `version`. → `Done`.
     AmendShare { share: NamespaceId, version: Position, change: ShareChange },
+    /// From machine version 8. Tickets for more sessions in the caller's home, with the same credential. → `HomeTickets`.
+    HomeTickets,
 }
 
 impl AccountRequest {
     /// The first machine version that knows this request.
     pub fn machine_version(&self) -> u32 {
         match self {
-            AccountRequest::ShareRoots | AccountRequest::AmendShare { .. } => 8,
+            AccountRequest::ShareRoots | AccountRequest::AmendShare { .. } | AccountRequest::HomeTickets => 8,
             AccountRequest::DeviceActions { .. } => 4,
             AccountRequest::LeaveShare { .. } | AccountRequest::TransferShare(_) => 3,
             _ => 2,
@@ -95,6 +97,8 @@ pub enum AccountResponse {
     },
     /// The root directories of the shares that the caller has created, except those with ACLs or extended attributes.
     ShareRoots(Vec<Attr>),
+    /// Encoded [`ShareLogin`]s.
+    HomeTickets(Vec<Bytes>),
 }
 
 impl AccountResponse {
@@ -125,7 +129,7 @@ impl Device {
     }
 }
 
-/// The ticket and keys with which a client opens one session in a share.
+/// The ticket and keys with which a client opens one session without a login, usually in a share.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ShareLogin {
     /// Without the user's keys and the server's time, which the home login has given.

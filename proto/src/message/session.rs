@@ -15,6 +15,9 @@ pub struct Open {
     /// The client accepts delegations.
     #[serde(default)]
     pub delegable: bool,
+    /// From machine version 8: reads may follow at once. The client ignores the root's attributes in the reply.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_eager: bool,
 }
 
 impl Open {
@@ -66,6 +69,8 @@ pub enum SessionOp {
     Forget { ended: Vec<SessionId> },
     /// Ends the session: its last record. → `Done`.
     Close,
+    /// From machine version 8: `Close` without a reply, which would delay the next record to that partition's consumer.
+    Quit,
 }
 
 impl SessionOp {

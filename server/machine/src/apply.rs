@@ -46,7 +46,7 @@ impl Machine {
         let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
         for (number, frame) in (0..=u8::MAX).zip(&frames) {
             let at = at.of_frame(if planted(Bug::FramesShareAPlace) { 0 } else { number });
-            // Only server records and session opens can fail here. Both have a single frame, so no record is half
+            // Only server records and session opens can fail here. Both come first in their record, so none is half
             // applied.
             let Applied { effects, skipped, urgency } = self.apply_frame(kv, at, append_time_ms, frame)?;
             applied.effects.extend(effects);

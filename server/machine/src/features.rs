@@ -4,7 +4,7 @@
 //! version never changes. Only the machine asks about features, because every log starts at version 1.
 
 use proto::message::{
-    Extension, InitialContent, Op, PathLookup, Preflight, Relative, Relocate, Request, ShareHandover, View,
+    Extension, InitialContent, Op, PathLookup, Preflight, Relative, Relocate, Request, SessionOp, ShareHandover, View,
 };
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
@@ -115,6 +115,10 @@ pub enum Feature {
     Publishing,
     /// Extents can be read without their content.
     Layouts,
+    /// Reads can follow an open in its record, and a session can end without a reply.
+    EagerSessions,
+    /// A change gets the delegation that it has freed, unless sessions take turns there.
+    Turns,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -155,7 +159,7 @@ impl Feature {
             | Self::ThinningScopes
             | Self::PrivateHomes
             | Self::EqualAllowances => 8,
-            Self::Publishing | Self::Layouts => 8,
+            Self::Publishing | Self::Layouts | Self::EagerSessions | Self::Turns => 8,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareHandover::MACHINE_VERSION,
@@ -174,7 +178,11 @@ impl Feature {
 /// Whether a state machine at `version` can decode the request and its extension.
 pub fn is_understood(request: &Request, extension: Option<&Extension>, version: u32) -> bool {
     let mut ops = std::iter::once(&request.op).chain(request.then.iter().map(|later| &later.op));
-    let is_known = |op: &Op| !matches!(op, Op::View(View::Layout { .. })) || Feature::Layouts.is_in(version);
+    let is_known = |op: &Op| match op {
+        Op::View(View::Layout { .. }) => Feature::Layouts.is_in(version),
+        Op::Session(SessionOp::Quit) => Feature::EagerSessions.is_in(version),
+        _ => true,
+    };
     ops.all(is_known) && extension.is_none_or(|extension| version >= first_version_with(extension))
 }
 

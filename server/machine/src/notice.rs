@@ -122,7 +122,9 @@ pub enum ShareRequest {
 
 impl Caller {
     pub fn require_password(&self) -> Result<(), AccountRefusal> {
-        if self.credential == Some(CredentialId::Password) { Ok(()) } else { Err(AccountRefusal::PasswordRequired) }
+        // A command that borrows a mount's login has not shown the password.
+        let has_password = self.credential == Some(CredentialId::Password) && !self.session.is_lent();
+        if has_password { Ok(()) } else { Err(AccountRefusal::PasswordRequired) }
     }
 }
 

@@ -247,7 +247,8 @@ impl World {
             number: 0,
         };
         let sealed = seal_ticket(&self.secrets, ticket).expect("small");
-        let body = Open { predecessors: predecessors.to_vec(), delegable: ticket.session.0[0] >= DELEGABLE };
+        let body =
+            Open { predecessors: predecessors.to_vec(), delegable: ticket.session.0[0] >= DELEGABLE, is_eager: false };
         seal(&ticket.key, &head, &to_server(), &body, &sealed).expect("small").record
     }
 

@@ -219,7 +219,9 @@ impl Client {
         let (replies, bulk) = (FrameReader::new(replies), FrameReader::new(bulk));
         let mut client = Client { log: log.clone(), done, key, replies, bulk, number: 0 };
         let ticket = client.done.ticket.clone();
-        let reply = client.send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false }, &ticket).await;
+        let reply = client
+            .send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false, is_eager: false }, &ticket)
+            .await;
         assert!(matches!(reply.result, Ok(Outcome::Opened { .. })), "{reply:?}");
         client
     }

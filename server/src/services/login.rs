@@ -7,7 +7,7 @@
 mod audit;
 mod tickets;
 
-pub(crate) use tickets::share_login;
+pub(crate) use tickets::{home_logins, share_login};
 
 use crate::services::placement::Placement;
 use crate::services::stale::StaleFilter;

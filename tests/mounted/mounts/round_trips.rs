@@ -1,10 +1,10 @@
 //! Bounds the round trips of mounting, of commands and of Python.
 
-use crate::{executable, mounted, shared};
+use crate::executable;
 use harness::broker::Broker;
 use harness::distance::{DelayProxy, Distance};
 use harness::kafka::Kafka;
-use harness::{Cluster, Mount, sh};
+use harness::{Cluster, Mount};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
@@ -17,11 +17,19 @@ fn mounting_and_commands_take_few_round_trips() {
     let kafka = Kafka::start_far(Distance::of_ms(100)).unwrap();
     let (cluster, credential) = start_cluster(&kafka);
     let link = kafka.link(0);
-    let shell = |script| cluster.shell(script).env("CREDENTIAL", &credential).env("BROKERS", link.address());
+    let shell = |script: &str| {
+        let function = r#"k() { kfs "$@" --brokers "$BROKERS" --credential "$CREDENTIAL"; }; cd "${CREDENTIAL%/*}""#;
+        let shell = cluster.shell(&format!("{function}\n{script}")).env("KFS_LINGER", "0");
+        shell.env("CREDENTIAL", &credential).env("BROKERS", link.address())
+    };
+    let takes = |limit, script| takes_at_most(link, script, limit, || shell(script).finish().unwrap());
 
-    takes_at_most(link, "kfs ls", 16, || {
-        shell(r#"kfs ls --brokers "$BROKERS" --credential "$CREDENTIAL" /"#).finish().unwrap()
-    });
+    takes(13, "k ls /");
+    takes(15, "echo text >file; k put file /file");
+    shell("mkdir -p tree/{1..20}/{1..20}; k sync tree --init /tree --once; k sync tree --once").finish().unwrap();
+    takes(18, "k sync tree --once");
+    shell("KFS_LINGER=3s k ls /").finish().unwrap();
+    takes(12, "k ls /; k stat /file; k cat /file; k cp /file /copy; k rm /copy");
     let mount = takes_at_most(link, "mounting", 15, || {
         let (dir, script) =
             (cluster.mountpoint().unwrap(), r#"kfs-mount -o "credential=$CREDENTIAL" "$SOURCE" "$DIR""#);
@@ -30,6 +38,8 @@ fn mounting_and_commands_take_few_round_trips() {
     });
     let kfs = |script| cluster.shell(script).env("DIR", mount.join("a/b/c/d")).finish().unwrap();
     kfs(r#"mkdir -p "$DIR"; kfs versions "$DIR"; echo text >"$DIR/file"; sync "$DIR/file""#);
+    takes(3, "k cat /file");
+    takes_at_most(link, "kfs snapshot create", 8, || kfs(r#"cd "$DIR"; kfs snapshot create "s$RANDOM""#));
     takes_at_most(link, "kfs versions", 8, || kfs(r#"kfs versions "$DIR/file""#));
     mount.unmount().unwrap();
 }
@@ -52,7 +62,7 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
         let shell = cluster.shell(r#"KFS_PROGRAM=$(command -v kfs) "$PYTHON" -B -c "$CODE""#);
         let shell = shell.env("PYTHON", &program).env("CODE", format!("{PRELUDE}{code}")).env("BROKERS", brokers);
         let shell = shell.env("CREDENTIAL", &credential).env("LOCAL", cluster.dir().join("local"));
-        shell.env("RUN", run.get().to_string()).finish().unwrap();
+        shell.env("KFS_LINGER", "0").env("RUN", run.get().to_string()).finish().unwrap();
     };
     python(kafka.bootstrap(), "fs.pipe({f'/tree/{name}': b'x' for name in names}); fs.get('/tree', local, True)");
 
@@ -60,6 +70,8 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
     // Each limit includes the login, which takes 12.
     for (limit, preparation, code) in [
         (30, "", "assert len(list(fs.walk('/tree'))) == 125"),
+        (40, "", "[fs.pipe(new, b'x') for _ in range(10)]"),
+        (40, "", "[(file := fs.open(new, 'ab'), file.write(b'x'), file.close()) for _ in range(10)]"),
         (52, "", "fs.copy('/tree', new, recursive=True)"),
         (52, "", "fs.put(local, new, recursive=True)"),
         (52, "", "fs.get('/tree', local + new, recursive=True); import shutil; shutil.rmtree(local + new)"),
@@ -75,24 +87,6 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
             python(link.address(), code);
         });
     }
-}
-
-#[test]
-fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
-    let mount = mounted("borrowed-session");
-    let dir = mount.join("a/b/c/d/e/f/g/h");
-    let kfs = |script| shared().shell(script).env("DIR", &dir).finish().unwrap().text();
-    kfs(r#"mkdir -p "$DIR"; kfs versions "$DIR""#);
-    sh(&dir, "echo text >file; sync file", &[]).unwrap();
-    let requests = || shared().counter(&mount, "requests").unwrap();
-    let counts = [(); 4].map(|()| {
-        let before = requests();
-        assert!(kfs(r#"kfs versions "$DIR/file""#).contains("current"));
-        requests() - before
-    });
-    // The last five requests travel together. With a separate session, the mount would send only the barrier.
-    assert!(counts.iter().any(|count| (6..=10).contains(count)), "{counts:?}");
-    mount.unmount().unwrap();
 }
 
 /// Also returns the user's credential file.

@@ -89,3 +89,32 @@ fn a_start_and_a_rename_take_no_request_per_directory() {
     assert!(Kind::from_env() == Kind::Kafka || earlier_walks > 0 && walks() == earlier_walks);
     assert_eq!(user.output("ls /s"), "new\n");
 }
+
+#[test]
+fn an_idle_run_lists_nothing_and_misses_no_later_change() {
+    // Only the embedded broker keeps all requests for the dump.
+    let cluster = Cluster::start_with(&crate::executable(), harness::broker::Broker::embedded).unwrap();
+    let user = User::add(&cluster, "idle");
+    let dump = || cluster.server_command(&["log", "dump", "--namespace", "1"]).finish().unwrap().text();
+    let listings = || dump().lines().filter(|line| line.contains(" walk ")).count();
+    user.sh("mkdir -p a/deep/er b; echo one >a/deep/er/file; echo two >a/other");
+    user.pair(&["a", "b"]);
+    let before = listings();
+    user.output("mkdir /elsewhere");
+    user.sync(&["b", "b"]);
+    assert!(before > 0 && listings() == before);
+
+    for change in ["echo more >>a/deep/er/file", "chmod 600 a/other", "mv a/deep/er a/moved", "rm a/other"] {
+        user.sh(change);
+        user.sync(&["a", "a", "b", "b"]);
+        user.assert_equal("a", "b");
+    }
+
+    // The base does not describe an ignored file, so its directory is listed each time.
+    user.sh("echo '*.log' >b/.kfsignore; echo text >local");
+    user.output("put local /s/deep/hidden.log");
+    user.sync(&["b", "b", "b"]);
+    user.sh("test ! -e b/deep/hidden.log; : >b/.kfsignore");
+    user.sync(&["b"]);
+    user.sh("test -e b/deep/hidden.log");
+}

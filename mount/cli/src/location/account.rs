@@ -1,8 +1,7 @@
 //! Logs in with the account's own saved login, where a mount does not lend its login.
 
-use super::log_in;
+use super::{Connecting, log_in};
 use anyhow::{Context, Result, bail};
-use futures_util::future::LocalBoxFuture;
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, SavedLogin};
 use kfs_engines::remote::Tree;
@@ -12,7 +11,7 @@ use kfs_sys::options::Source;
 
 /// Fails unless the saved login leads to the mount's cluster and user. `why` completes "the mount on DIR" with
 /// the reason why the mount lends none.
-pub fn connect(mount: &MountEntry, flags: &Access, why: &str) -> Result<LocalBoxFuture<'static, Result<Tree>>> {
+pub fn connect(mount: &MountEntry, flags: &Access, why: &str) -> Result<Connecting> {
     let user = control::connect_to(mount)
         .and_then(Connection::user)
         .context("only the owner of a mount may give local paths in it")?;
@@ -23,7 +22,7 @@ pub fn connect(mount: &MountEntry, flags: &Access, why: &str) -> Result<LocalBox
         bail!("the mount on {dir} {why}, so this command needs a login of your own; {advice}");
     };
     let login = log_in(&Access { timeout: flags.timeout, ..saved })?;
-    Ok(Box::pin(async move {
+    Ok(Connecting::own(async move {
         let remote = login.await?;
         if remote.client.account().own_key().fingerprint() != user.fingerprint {
             remote.close().await;

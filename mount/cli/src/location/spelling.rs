@@ -144,7 +144,7 @@ async fn is_same_user(home: &Tree, origin: &Origin) -> Result<bool> {
             (user.ok().map(|user| user.fingerprint), Source::parse(&mount.source)?.user)
         }
     };
-    let key = home.session.user_key(None).await?;
+    let key = home.session.own_key();
     Ok(fingerprint.map_or(name.as_deref() == Some(key.name.as_str()), |known| known == key.fingerprint()))
 }
 

@@ -3,13 +3,13 @@
 //! The password never leaves this process, and a server without the user's record is detected.
 
 use super::{ContentKeys, Trust};
-use crate::types::{ClientConfig, ConnectError, Secret};
+use crate::types::{ClientConfig, ConnectError, Loan, Secret};
 use bytes::Bytes;
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{KeyPair, NamespaceKey};
 use proto::log::{Consumer, LogError, Start, Topic};
 use proto::login::{ClientLogin, CredentialId, LoginError, public_key};
-use proto::message::{LoginDone, LoginReply, LoginRequest, Role, UserKey};
+use proto::message::{LoginDone, LoginReply, LoginRequest, Role, UserKey, UserName};
 use proto::seal::{Context, Direction, Head, Key, open, random, seal};
 use proto::{Epoch, NamespaceId, task};
 use std::sync::Arc;
@@ -37,6 +37,33 @@ pub struct LoggedIn {
     pub role: Role,
     /// The server's time minus our steady one, in milliseconds.
     pub server_ahead_ms: i64,
+}
+
+impl LoggedIn {
+    fn at_home(
+        user: &UserName,
+        (done, key): (LoginDone, Key),
+        pair: KeyPair,
+        home: NamespaceKey,
+        read_ms: i64,
+    ) -> Self {
+        let own = UserKey::new(user.clone(), done.namespace, pair.public());
+        LoggedIn {
+            key,
+            keys: ContentKeys::of_home(user, done.namespace, home.clone()),
+            pair,
+            trust: Arc::new(Trust::new(own, home)),
+            role: Role::Owner,
+            server_ahead_ms: done.server_time_ms.saturating_sub(read_ms),
+            done,
+        }
+    }
+}
+
+impl From<Loan> for LoggedIn {
+    fn from(Loan { ticket, pair, home, user, .. }: Loan) -> LoggedIn {
+        LoggedIn::at_home(&user, (ticket.done, ticket.session_key), pair, home, proto::clock::monotonic_ms() as i64)
+    }
 }
 
 /// Logs in within `timeout`. Retries after rate limiting if time remains, because many machines of one user that start
@@ -82,7 +109,7 @@ async fn try_until(
     let given = password(&config.secret);
     let mut secret = match config.secret {
         Secret::Password(_) => kfs_base::text::password_of(given),
-        Secret::Device(_) => Zeroizing::new(given.to_vec()),
+        _ => Zeroizing::new(given.to_vec()),
     };
     loop {
         match try_once(config, replies, secret.clone(), deadline, timeout).await {
@@ -110,6 +137,7 @@ async fn try_once(
     let credential = match &config.secret {
         Secret::Password(_) => CredentialId::Password,
         Secret::Device(device) => device.id(),
+        Secret::Lent(_) => return Err(protocol("a borrowed login has no credential")),
     };
     let (state, ke1) = ClientLogin::start(&secret).map_err(|error| login_error(config, error))?;
     let start = LoginRequest::Start {
@@ -166,19 +194,11 @@ async fn try_once(
     let pair = KeyPair::unwrap(&done.wrapped_private_key, &finished.export_key, config.user.as_str(), &credential)
         .map_err(|error| keys_failed(error.to_string()))?;
     let (pair, home) = decrypt_home_key(pair, &done).map_err(keys_failed)?;
-    let own = UserKey::new(config.user.clone(), done.namespace, pair.public());
     // The server read its clock during the round trip. A long round trip is mostly a wait for a resend. Counting it
     // would set this mount's clock ahead, and through its timestamps those of all other mounts.
     let one_way_ms = (replied_ms - sent_ms).min(MAX_ROUND_TRIP_MS) / 2;
-    Ok(Some(LoggedIn {
-        key: finished.session_secret.partition_key(done.partition),
-        keys: ContentKeys::of_home(&config.user, done.namespace, home.clone()),
-        pair,
-        trust: Arc::new(Trust::new(own, home)),
-        role: Role::Owner,
-        server_ahead_ms: done.server_time_ms.saturating_sub(replied_ms - one_way_ms),
-        done,
-    }))
+    let key = finished.session_secret.partition_key(done.partition);
+    Ok(Some(LoggedIn::at_home(&config.user, (done, key), pair, home, replied_ms - one_way_ms)))
 }
 
 /// Decrypts the home's only key, and binds `pair` to it. A pair from an older credential accepts any key.
@@ -292,6 +312,7 @@ fn password(secret: &Secret) -> &[u8] {
     match secret {
         Secret::Password(password) => password.as_bytes(),
         Secret::Device(device) => device.secret.as_password(),
+        Secret::Lent(_) => &[],
     }
 }
 

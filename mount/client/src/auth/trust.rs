@@ -59,6 +59,10 @@ impl Trust {
         Ok(trust)
     }
 
+    pub fn home_key(&self) -> &NamespaceKey {
+        &self.home
+    }
+
     /// Fails if a share's creator, name or origin has changed. Callers find a share by its path and open it by its
     /// number, so the two must stay together.
     pub fn check_label(&self, share: &ShareInfo) -> Result<()> {

@@ -21,7 +21,8 @@ use proto::frame::{Frame, Kind, frames};
 use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
 use proto::message::{NotificationBody, Refusal, Reply, Response, ShareInfo};
 use proto::seal::{Context, Direction, Opened, open};
-use proto::{NotificationNo, RequestNo, inline, task};
+use proto::{NotificationNo, RequestNo, SessionId, inline, task};
+pub use routes::Tap;
 use routes::{Route, Routes};
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -83,6 +84,16 @@ impl Inbox {
     /// Tells the shares which session's partitions this inbox reads.
     pub fn set_consumed_partitions(&self, link: Option<&Link>) {
         self.routes.set_consumed_partitions(link);
+    }
+
+    /// The partition of `replies` that this inbox reads.
+    pub fn replies_partition(&self) -> Option<u32> {
+        self.routes.replies_partition()
+    }
+
+    /// Passes the replies for another process's session to `tap`, or with `None` stops that.
+    pub fn set_tap(&self, session: SessionId, tap: Option<Tap>) {
+        self.routes.set_tap(session, tap);
     }
 
     fn receive_record(&self, link: &Link, record: Record) {
@@ -212,6 +223,7 @@ impl Sink for ReplyReader {
                     inline::run_woken(|| share.receive_record(&link, record));
                     self.routed.push(share);
                 }
+                None if let Some(tap) = self.inbox.routes.tap(&record) => tap(record),
                 None => inline::run_woken(|| self.inbox.receive_record(&self.link, record)),
             },
             Err(error) => {

@@ -6,7 +6,7 @@ use crate::auth::{Identity, Link, login_replies, try_login_with};
 use crate::context::ClientContext;
 use crate::core::Core;
 use crate::session::Session;
-use crate::types::ConnectError;
+use crate::types::{ConnectError, Secret};
 use kfs_kafka::connection;
 use proto::clock::monotonic_ms;
 use proto::log::{Consumer, LogError};
@@ -47,6 +47,9 @@ impl Reconnector {
     pub async fn open_session(&self, link: Link, ticket: Vec<u8>) -> Result<(), ConnectError> {
         let link = Arc::new(link);
         self.context.time.learn(link.server_ahead_ms);
+        if self.context.is_eager && self.context.link().is_none() {
+            self.context.set_link(Some(Arc::clone(&link)));
+        }
         let readers = self.inbox.subscribe(&link, self.home.as_ref().map(|home| &home.inbox)).await?;
         let start_readers = || {
             self.inbox.replace_readers(readers);
@@ -117,6 +120,11 @@ impl Reconnector {
         let namespace = self.context.identity.namespace;
         let login = match &self.home {
             Some(home) => home.account.share_login(namespace).await.map_err(|error| home.account.login_error(error))?,
+            None if let Secret::Lent(borrow) = &self.context.config.secret => {
+                let borrow = Arc::clone(borrow);
+                let loan = proto::task::offload(move || borrow()).await;
+                loan.map_err(|error| ConnectError::Protocol { reason: error.to_string() })??.into()
+            }
             None => {
                 let mut consumer = match replies.take() {
                     Some(consumer) => consumer,

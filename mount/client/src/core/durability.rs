@@ -63,7 +63,8 @@ impl<W: Waiter> Core<W> {
             return;
         }
         if !self.window.is_renewing() {
-            let query = self.retained.query(now_ms);
+            let waits = self.is_eager && self.retained.is_awaited();
+            let query = self.retained.query(now_ms).map(|query| Query { waits, ..query });
             self.send_renewal(now_ms, query, out);
         }
     }

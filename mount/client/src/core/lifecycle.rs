@@ -17,6 +17,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// How many ended sessions are remembered. The server accepts the chunks of fewer than this.
 const MAX_PAST_SESSIONS: usize = 128;
+/// How long an eager open waits for the first request.
+pub(super) const EAGER_HOLD_MS: u64 = 50;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -53,7 +55,9 @@ struct OpenRecord {
     frame: Bytes,
     hash: [u8; 32],
     sent_ms: u64,
+    /// 0 while an eager open waits for the first request.
     sends: u32,
+    is_eager: bool,
 }
 
 impl Lifecycle {
@@ -89,7 +93,7 @@ impl Lifecycle {
             .collect()
     }
 
-    /// Starts a session, and returns the action that sends its open record.
+    /// Starts a session, and returns the action that sends its open record, unless that is eager.
     pub fn open<W>(
         &mut self,
         now_ms: u64,
@@ -97,14 +101,24 @@ impl Lifecycle {
         mut seal: Box<dyn Seal>,
         body: &Open,
         reference_ttl_ms: u64,
-    ) -> Result<Action<W>, SealError> {
+    ) -> Result<Option<Action<W>>, SealError> {
         let frame = seal.open(body)?;
         let hash = proto::frame::record_hash(&frame);
         self.phase = Phase::Opening { since_ms: now_ms };
-        self.open = Some(OpenRecord { frame: frame.clone(), hash, sent_ms: now_ms, sends: 1 });
+        self.open = Some(OpenRecord { frame, hash, sent_ms: now_ms, sends: 0, is_eager: body.is_eager });
         self.current = Some((session, seal));
         self.reference_ttl_ms = reference_ttl_ms;
-        Ok(Action::Send { number: RequestNo(0), frame, journaled: Vec::new(), is_resend: false })
+        Ok(if body.is_eager { None } else { self.send_open(now_ms) })
+    }
+
+    /// Whether reads may be sent although the open has no reply yet.
+    pub fn is_opening_eagerly(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.is_eager)
+    }
+
+    pub fn send_held_open<W>(&mut self, now_ms: u64) -> Option<Action<W>> {
+        self.open.as_ref().filter(|open| open.sends == 0)?;
+        self.send_open(now_ms)
     }
 
     pub fn open_hash(&self) -> Option<[u8; 32]> {
@@ -112,16 +126,26 @@ impl Lifecycle {
     }
 
     pub fn resend_due_ms(&self) -> u64 {
-        self.open.as_ref().map_or(u64::MAX, |open| open.sent_ms + backoff_ms(open.sends))
+        let delay_ms = |sends| if sends == 0 { EAGER_HOLD_MS } else { backoff_ms(sends) };
+        self.open.as_ref().map_or(u64::MAX, |open| open.sent_ms + delay_ms(open.sends))
     }
 
     pub fn resend_open<W>(&mut self, now_ms: u64) -> Option<Action<W>> {
         if now_ms < self.resend_due_ms() {
             return None;
         }
+        self.send_open(now_ms)
+    }
+
+    fn send_open<W>(&mut self, now_ms: u64) -> Option<Action<W>> {
         let open = self.open.as_mut()?;
         (open.sent_ms, open.sends) = (now_ms, open.sends + 1);
-        Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), is_resend: true })
+        Some(Action::Send {
+            number: RequestNo(0),
+            frame: open.frame.clone(),
+            journaled: Vec::new(),
+            is_resend: open.sends > 1,
+        })
     }
 
     /// Notes that the server has replied to a record that was first sent at `sent_ms`.

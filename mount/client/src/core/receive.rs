@@ -26,6 +26,10 @@ impl<W: Waiter> Core<W> {
             return self.end_session(now_ms, out);
         }
         if let Phase::Opening { since_ms } = self.lifecycle.phase() {
+            // The reply to an eager open was lost. The read is resent after it.
+            if number != RequestNo(0) {
+                return;
+            }
             self.lifecycle.note_reply(since_ms);
             return self.opened(now_ms, reply, out);
         }

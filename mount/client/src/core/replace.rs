@@ -3,7 +3,7 @@
 //! Only the reply to the next session's open decides the fate of the requests that were in flight.
 
 use super::entry::is_control;
-use super::lifecycle::Phase;
+use super::lifecycle::{EAGER_HOLD_MS, Phase};
 use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::leases::Invalidation;
@@ -32,12 +32,16 @@ impl<W: Waiter> Core<W> {
         // Any session in which a change was sent may have executed it.
         let sessions =
             self.retained.entries().chain(self.status().pending()).flat_map(|entry| entry.attempts.sessions());
-        let body =
-            Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.grants.is_delegable() };
-        out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.reference_ttl_ms)?);
+        let predecessors = self.lifecycle.sessions_to_name(sessions);
+        let is_eager = self.is_eager && predecessors.is_empty();
+        let body = Open { predecessors, delegable: self.grants.is_delegable(), is_eager };
+        out.extend(self.lifecycle.open(now_ms, session, seal, &body, limits.reference_ttl_ms)?);
         self.window.set_limits(limits);
+        if is_eager {
+            self.begin_session(now_ms);
+        }
         self.liveness.expect_reply(now_ms);
-        self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
+        self.alarm.wake_at(now_ms + if is_eager { EAGER_HOLD_MS } else { RESEND_FIRST_MS });
         Ok(())
     }
 
@@ -73,8 +77,24 @@ impl<W: Waiter> Core<W> {
             return self.end_session(now_ms, out);
         };
         self.grants.note_position(reply.at);
-        self.settle_unfinished(now_ms, reply.at, &ended, out);
-        self.recover(now_ms, reply.at, &ended, out);
+        if self.lifecycle.is_opening_eagerly() {
+            // The reads that went with the open have their own deadlines.
+            self.alarm.wake_at(now_ms);
+        } else {
+            self.settle_unfinished(now_ms, reply.at, &ended, out);
+            self.recover(now_ms, reply.at, &ended, out);
+            self.begin_session(now_ms);
+        }
+        if self.window.is_empty() {
+            self.liveness.expect_nothing();
+        }
+        self.lifecycle.opened(reply.at);
+        out.push(Action::Opened { ended, limited });
+        self.begin_reclaim(now_ms, out);
+        self.send_ready(now_ms, out);
+    }
+
+    fn begin_session(&mut self, now_ms: u64) {
         self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
         self.server_queue.begin_session();
         self.grants.begin_session(&self.queue);
@@ -83,11 +103,6 @@ impl<W: Waiter> Core<W> {
         self.window.begin_session();
         self.round_trips = None;
         self.renewals.begin_session(now_ms, &mut self.alarm);
-        self.liveness.expect_nothing();
-        self.lifecycle.opened(reply.at);
-        out.push(Action::Opened { ended, limited });
-        self.begin_reclaim(now_ms, out);
-        self.send_ready(now_ms, out);
     }
 
     /// Completes, fails or requeues each request that the previous session left in flight or queued on the server.

@@ -189,6 +189,10 @@ impl<W> Retained<W> {
         self.is_awaited = !self.changes.is_empty();
     }
 
+    pub(super) fn is_awaited(&self) -> bool {
+        self.is_awaited
+    }
+
     pub(super) fn query_due_ms(&self) -> u64 {
         match self.changes.front() {
             None => u64::MAX,

@@ -102,9 +102,13 @@ impl<W: Waiter> Core<W> {
         if self.queue.holds_for_backlog(now_ms, self.window.backlog(), &mut self.alarm) {
             return;
         }
+        if !self.queue.is_empty() {
+            out.extend(self.lifecycle.send_held_open(now_ms));
+        }
+        // Changes wait for the reply to the open. An open that arrived after its successor would repeat them.
         // A request that the server waits for ignores the window, because the server may hold the replies that would
         // open it.
-        while self.is_live()
+        while (self.is_live() || self.lifecycle.is_opening_eagerly() && self.queue.front().is_some_and(is_view))
             && !self.is_reclaiming()
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
             && !self.server_queue.pauses_replay(self.queue.front())

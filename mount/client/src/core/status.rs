@@ -26,6 +26,11 @@ impl<'a, W: Waiter> Status<'a, W> {
         self.core.liveness.wants_login(self.core.lifecycle.phase())
     }
 
+    /// Whether the server may have granted leases to the session.
+    pub(crate) fn needs_logout(self) -> bool {
+        self.core.is_live() || self.core.lifecycle.is_opening_eagerly() && !self.core.window.is_empty()
+    }
+
     pub(crate) fn open_inodes(self) -> usize {
         self.core.renewals.open_inodes()
     }
@@ -122,8 +127,9 @@ impl<'a, W: Waiter> Status<'a, W> {
             return None;
         }
         match self.core.lifecycle.phase() {
-            Phase::Opening { .. } => self.core.lifecycle.open_hash().filter(|_| number == RequestNo(0)),
-            Phase::Live => self.core.window.hash(number),
+            Phase::Opening { .. } if number == RequestNo(0) => self.core.lifecycle.open_hash(),
+            Phase::Opening { .. } if !self.core.lifecycle.is_opening_eagerly() => None,
+            Phase::Opening { .. } | Phase::Live => self.core.window.hash(number),
             Phase::Login | Phase::Closed => None,
         }
     }

@@ -322,6 +322,10 @@ impl QuotaListener for Quota {
         self.refill_soon(of);
     }
 
+    fn on_first_session(&self, of: Resource) {
+        self.ledger(of).limit();
+    }
+
     fn on_new_session(&self, of: Resource) {
         // The request also renews a reservation that has expired meanwhile.
         self.refill_soon(of);

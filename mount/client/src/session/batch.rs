@@ -73,6 +73,7 @@ impl Batcher {
         entries.retain(|(entry, _)| !entry.waiter.as_ref().is_some_and(Waiter::is_gone));
         session.run_step(|state, now_ms, actions| {
             let seen = state.core.status().position().seen;
+            state.inodes.release_early(&mut state.core, now_ms, actions);
             for (entry, order_sender) in entries {
                 let _ = order_sender.send(state.core.submit(now_ms, Entry { seen, ..entry }, actions));
             }

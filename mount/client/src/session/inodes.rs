@@ -72,6 +72,10 @@ impl OpenInodes {
         self.due_ms.unwrap_or(u64::MAX)
     }
 
+    pub fn cancel_releases(&mut self) {
+        self.release.clear();
+    }
+
     pub fn has_releases(&self) -> bool {
         !self.release.is_empty()
     }
@@ -92,6 +96,13 @@ impl OpenInodes {
         if self.lookups > 0 && now_ms < *self.postponed_since_ms.get_or_insert(now_ms) + POSTPONE_MS {
             self.due_ms = Some(now_ms + RELEASE_SOON_MS);
         } else {
+            self.release(core, now_ms, actions);
+        }
+    }
+
+    /// Sends the queued releases with other requests. The reply to a record of their own would delay the next reply.
+    pub fn release_early(&mut self, core: &mut Core<Caller>, now_ms: u64, actions: &mut Vec<Action<Caller>>) {
+        if self.has_releases() && self.lookups == 0 {
             self.release(core, now_ms, actions);
         }
     }

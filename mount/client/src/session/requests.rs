@@ -1,6 +1,5 @@
 //! Submits the callers' requests, waits for their replies, and withdraws a change whose caller has given up.
 
-use super::batch::Batcher;
 use super::failed_calls::{Effect, FailedCall, FailedCalls};
 use super::request::Origin;
 use super::{Request, Session, Submitted};
@@ -25,14 +24,13 @@ const ONLINE_POLL: Duration = Duration::from_millis(50);
 
 pub struct Requests {
     session: Arc<Session>,
-    batcher: Batcher,
     names: Arc<NameIndex>,
     pub(crate) failed_calls: Arc<FailedCalls>,
 }
 
 impl Requests {
     pub(crate) fn new(session: Arc<Session>, names: Arc<NameIndex>, failed_calls: Arc<FailedCalls>) -> Requests {
-        Requests { session, batcher: Batcher::default(), names, failed_calls }
+        Requests { session, names, failed_calls }
     }
 
     /// Queues a request. The server applies requests in the order of submission. Dropping the result does not undo the
@@ -94,7 +92,7 @@ impl Requests {
     /// [`Requests::call`] in a record that concurrent calls share. The request is not journaled, and later ones can
     /// overtake it.
     pub async fn call_batched(&self, request: impl Into<Request>, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
-        let submitted = self.batcher.submit(&self.session, request.into()).await;
+        let submitted = self.session.submit_batched(request.into()).await;
         self.session.wait_for(submitted, wait_limit).await
     }
 

@@ -30,6 +30,11 @@ impl Session {
         submitted
     }
 
+    /// See [`super::Requests::call_batched`].
+    pub async fn submit_batched(&self, request: Request) -> Submitted {
+        self.batcher.submit(self, request).await
+    }
+
     /// Submits a request whose reply is not needed.
     pub fn notify(&self, op: SessionOp) {
         self.run_step(|state, now_ms, actions| self.enqueue(state, now_ms, None, op.into(), actions));

@@ -1,9 +1,12 @@
 //! A client's settings.
 
+use super::ConnectError;
 use proto::clock::Clock;
+use proto::keys::{KeyPair, NamespaceKey};
 use proto::log::Log;
 use proto::login::DeviceCredential;
-use proto::message::UserName;
+use proto::message::{ShareLogin, UserName};
+use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +37,39 @@ pub struct ClientConfig {
 pub enum Secret {
     Password(Zeroizing<String>),
     Device(DeviceCredential),
+    /// The client has no credential, and calls this for each new session. It blocks.
+    Lent(Arc<dyn Fn() -> Result<Loan, ConnectError> + Send + Sync>),
+}
+
+/// How a client opens its first session.
+pub struct Start {
+    pub config: ClientConfig,
+    /// Takes the place of the first login.
+    pub loan: Option<Loan>,
+    /// Saves a short job's round trips: connecting returns at once, and the first reads travel with the session's open.
+    /// If that open fails, they do. A client with a journal ignores this.
+    pub is_eager: bool,
+}
+
+impl From<ClientConfig> for Start {
+    fn from(config: ClientConfig) -> Start {
+        Start { config, loan: None, is_eager: false }
+    }
+}
+
+/// What a process that has logged in gives another, so that it can open a session of its own.
+#[derive(Serialize, Deserialize)]
+pub struct Loan {
+    pub(crate) ticket: ShareLogin,
+    pub(crate) pair: KeyPair,
+    pub(crate) home: NamespaceKey,
+    pub(crate) user: UserName,
+    pub(crate) brokers: String,
+    pub(crate) prefix: String,
+    /// The lender's directory for pinned keys.
+    pub(crate) state: Option<PathBuf>,
+    pub(crate) timeout: Duration,
+    pub(crate) round_trip: Duration,
 }
 
 /// The location and limits of the journal, which keeps pending changes for the next start.

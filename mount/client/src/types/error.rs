@@ -9,7 +9,7 @@ use proto::message::{AccountRefusal, Lease, Refusal, UserName};
 use std::time::Duration;
 
 /// Why connecting failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum ConnectError {
     #[error("cannot log in as {user}: wrong user name or password, or a revoked device or disabled user")]
     WrongLogin { user: UserName },
@@ -34,8 +34,12 @@ pub enum ConnectError {
     Protocol { reason: String },
     #[error("cannot use the keys of {user}: {reason}")]
     Keys { user: UserName, reason: String },
+    /// The mount or sync whose login a command has borrowed is gone or silent.
+    #[error("{reason}")]
+    Lender { reason: String },
     /// An orphaned journal could not be replayed. A later attempt may succeed.
     #[error("cannot replay an earlier mount's journal: {error}; its changes are kept")]
+    #[serde(skip)]
     Left { error: CallError },
     #[error(transparent)]
     Log(#[from] LogError),

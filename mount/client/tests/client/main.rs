@@ -2,6 +2,7 @@
 //! reads, transfers, leases and recovery from failures.
 
 mod content;
+mod eager;
 mod keys;
 mod versions;
 

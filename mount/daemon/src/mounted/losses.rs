@@ -248,7 +248,7 @@ async fn path_in_namespace(client: &Client, mut ino: Ino) -> Result<Option<PathB
 /// The version before the file last shrank, if that is larger than `size` and the save may have been cut short. Later
 /// versions are parts of that save.
 async fn last_whole_version(client: &Client, path: &Path, size: u64) -> Option<Mark> {
-    let tree = Tree::live(Session::Direct(client.clone()), client.root());
+    let tree = Tree::live(Session(client.clone()), client.root());
     let all = versions::of_path(&tree, Path::new("/").join(path).as_os_str()).await.ok()?;
     let (mut later_size, mut shrunk_at) = (size, client.now());
     for version in all.iter().rev() {

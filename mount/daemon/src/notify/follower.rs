@@ -43,7 +43,7 @@ impl Follower {
             false => (notifier.volumes.home().open_share(root.namespace(), None).await?, root.0),
         };
         client.requests().skip_recalls();
-        let tree = Tree::live(Session::Direct(client.clone()), root);
+        let tree = Tree::live(Session(client.clone()), root);
         let feed = open_feed(&client, &tree).await;
         if feed.is_err() {
             client.close().await;

@@ -41,7 +41,7 @@ impl Guess {
     pub async fn record(self, tree: &Tree, path: &OsStr) -> Result<()> {
         let Guess { ino, dir, name_hash } = self;
         let name = format!("{XATTR_PREFIX}{:x}.{:x}.{name_hash:x}", ino.0, dir.0).into_bytes();
-        let value = tree.session.encrypt(ValuePurpose::Xattr, "".into()).await?;
+        let value = tree.session.encrypt(ValuePurpose::Xattr, b"");
         tree.call(path, Op::Upload(Upload::SetXattr { ino, name, value, how: XattrHow::Set })).await?;
         Ok(())
     }

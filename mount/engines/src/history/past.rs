@@ -124,7 +124,7 @@ pub async fn elsewhere(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment
 async fn in_tree(home: &Tree, live: &Tree, at: &Moment) -> Result<Moment> {
     let is_name = live.root != home.root && matches!(at.readings(), [When::Snapshot(_), ..]);
     if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace()) {
-        return Ok(at.clone().in_share_of(&home.session.user_key(None).await?.name));
+        return Ok(at.clone().in_share_of(&home.session.own_key().name));
     }
     Ok(at.clone())
 }
@@ -137,7 +137,7 @@ async fn with_shares(tree: &Tree, mark: Mark, at: &Moment) -> Result<Tree> {
         [snapshot @ When::Snapshot(name), others @ ..]
             if others.is_empty() || session.find_mark(snapshot.clone()).await?.is_some() =>
         {
-            Some(When::Snapshot(part_name(&session.user_key(None).await?.name, name)))
+            Some(When::Snapshot(part_name(&session.own_key().name, name)))
         }
         [.., time @ When::Time(_)] => Some(at.selector(time)),
         _ => None,

@@ -86,7 +86,7 @@ async fn pinned_by(session: &Session, name: &str) -> Result<u64> {
 /// The snapshots that may be deleted with a share: the user's own parts. `None` if it has any that must stay.
 pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<String>>> {
     let (snapshots, usage) = tokio::try_join!(share.snapshots(), share.manage(HistoryRequest::Usage))?;
-    let prefix = part_name(&home.session.user_key(None).await?.name, "");
+    let prefix = part_name(&home.session.own_key().name, "");
     // Keep the snapshots if history is protected, because the server may then refuse to delete the share.
     let is_protected = usage.status.is_some_and(|status| status.protect_ms > 0);
     Ok(snapshots
@@ -108,7 +108,7 @@ async fn mark_in_share(home: &Tree, share: &Session, at: Option<&Moment>, mark: 
     share.barrier().await?;
     let when = match at.readings() {
         [When::Snapshot(name), ..] if exists(&home.session, name).await? => {
-            When::Snapshot(part_name(&home.session.user_key(None).await?.name, name))
+            When::Snapshot(part_name(&home.session.own_key().name, name))
         }
         [.., time @ When::Time(_)] => at.selector(time),
         _ => When::Time(mark.time),
@@ -156,7 +156,7 @@ async fn each_part<T>(
     if shares.is_empty() {
         return Ok(Vec::new());
     }
-    let part = part_name(&tree.session.user_key(None).await?.name, name);
+    let part = part_name(&tree.session.own_key().name, name);
     let visit = async |share: &ShareInfo| {
         let session = tree.session.open_share(share.namespace).await?;
         let result = work(share, &session, &part).await;

@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_client::{LossMark, Unconfirmed};
 use proto::NamespaceId;
-use proto::message::{Op, Refusal, Relocate, SessionOp};
+use proto::message::{Refusal, Relocate};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -32,8 +32,8 @@ struct Run<'a> {
     job: &'a Job<'a>,
     explain: &'a dyn Fn(Error) -> Error,
     guard: Option<&'a Relocate>,
-    /// Each changed namespace, with a mark from before its first change. A relayed session has none.
-    changed: RefCell<BTreeMap<NamespaceId, (Tree, Option<LossMark>)>>,
+    /// Each changed namespace, with a mark from before its first change.
+    changed: RefCell<BTreeMap<NamespaceId, (Tree, LossMark)>>,
 }
 
 /// The steps of a [`Run`] that have a source.
@@ -200,7 +200,7 @@ impl Run<'_> {
         }
         for place in step.dir().into_iter().chain(step.own_dir()) {
             if let Place::Remote(tree, ino) = place {
-                let since = || (tree.clone(), tree.session.client().map(|client| client.durability().mark()));
+                let since = || (tree.clone(), tree.session.client().durability().mark());
                 self.changed.borrow_mut().entry(ino.namespace()).or_insert_with(since);
             }
         }
@@ -210,10 +210,7 @@ impl Run<'_> {
     /// Waits like `fsync` for all changes.
     async fn confirm(&self) -> Result<()> {
         for (tree, since) in self.changed.take().into_values() {
-            let Some((client, since)) = tree.session.client().zip(since) else {
-                tree.session.request(Op::Session(SessionOp::Sync), None).await?;
-                continue;
-            };
+            let client = tree.session.client();
             match client.durability().confirm(since, &client.patience()).await {
                 Err(Unconfirmed::Call(error)) => bail!(SessionError::from(error)),
                 Err(Unconfirmed::Lost(changes)) => bail!(changes),

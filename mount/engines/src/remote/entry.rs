@@ -74,9 +74,9 @@ impl Tree {
     /// The attributes of listed entries. One request describes most folders, and only the others are opened.
     pub async fn describe(&self, children: Vec<(Name, Child)>) -> Result<Vec<(Name, Attr)>, RemoteError> {
         let has_folders = !self.is_past() && children.iter().any(|(_, child)| child.folder.is_some());
-        let roots = &match self.session.client().filter(|_| has_folders) {
-            Some(client) => client.account().share_roots().await.unwrap_or_default(),
-            None => Vec::new(),
+        let roots = &match has_folders {
+            true => self.session.client().account().share_roots().await.unwrap_or_default(),
+            false => Vec::new(),
         };
         let describe = |(name, child): (Name, Child)| async move {
             if let Some(root) = roots.iter().find(|root| Some(root.ino.namespace()) == child.folder) {

@@ -94,7 +94,7 @@ pub fn path_of(share: &ShareInfo) -> String {
 
 /// Where a path from the root of `home` leads, if the user has these shares.
 pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
-    let tree = Tree::live(home.clone(), home.root().await?);
+    let tree = Tree::live(home.clone(), home.client().root());
     let exit = Exit::of(&tree, names, &tree.descend(tree.root, names, Fetch::Attributes).await?).await?;
     exit.map_or(Ok(Place::Home), |exit| exit.place(names, shares))
 }

@@ -1,14 +1,4 @@
-//! A session for commands: either this process's own client, or one that a running mount opens for it.
-
-/// Takes the value from a call's [`Output`], which must be of this variant.
-macro_rules! output {
-    ($variant:ident, $output:expr) => {
-        match $output {
-            Output::$variant(value) => Ok(value),
-            _ => Err(SessionError::wrong_reply()),
-        }
-    };
-}
+//! A client's requests and content, with the errors that commands report.
 
 mod failure;
 mod rechunk;
@@ -18,9 +8,7 @@ mod sharing;
 pub use failure::{Cause, Failure};
 pub(crate) use rechunk::referenced_prefix;
 pub use relocation::SmallFile;
-pub use sharing::ShareCall;
 
-use super::relay::Relay;
 use bytes::Bytes;
 use kfs_client::content::ExtentReader;
 use kfs_client::reply::ReplyType;
@@ -28,51 +16,16 @@ use kfs_client::{CallError, Client, Request, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Extension, HistoryRequest, HistoryUsage, Mark, Op, Outcome, PreflightResponse, Refusal, ShareInfo, Snapshot,
-    StoredExtent, UserKey, When,
+    Attr, Extension, HistoryRequest, HistoryUsage, Mark, Op, Outcome, Refusal, Snapshot, StoredExtent, When,
 };
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 #[derive(Clone)]
-pub enum Session {
-    Direct(Client),
-    Relayed(Relay),
-}
+pub struct Session(pub Client);
 
-/// Everything that needs the login or its keys. A mount executes these for a command, so no secret leaves it.
-#[derive(Serialize, Deserialize)]
-pub enum Call {
-    Root,
-    /// [`Call::Root`], after which a relay may serve reads from its host's own sessions.
-    Borrow,
-    Request(Op, Option<Extension>),
-    /// Returns an extent's plain content. The bytes are its encrypted chunk, if that came with the extent.
-    Read(StoredExtent, Option<Bytes>),
-    DecryptLink(SealedValue),
-    Share(ShareCall),
-    Relocation(relocation::RelocationCall),
-    /// Ends a session in a share.
-    Close,
-}
-
-#[derive(Serialize, Deserialize)]
-pub enum Output {
-    Root(Ino),
-    Reply(Box<Outcome>, Bytes),
-    Plain(Bytes),
-    Shares(Vec<ShareInfo>),
-    Key(UserKey),
-    Value(SealedValue),
-    Rechunked { is_rewritten: bool },
-    Fingerprint(String),
-    Preflight(PreflightResponse),
-    Done,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum SessionError {
     #[error("{0}")]
     Refused(Refusal),
@@ -85,7 +38,7 @@ impl SessionError {
         SessionError::caused(Cause::Other, error)
     }
 
-    pub(super) fn caused(cause: Cause, error: impl std::fmt::Display) -> SessionError {
+    pub fn caused(cause: Cause, error: impl std::fmt::Display) -> SessionError {
         SessionError::Failed(Failure { message: format!("{error:#}"), cause })
     }
 
@@ -105,16 +58,17 @@ impl From<CallError> for SessionError {
 }
 
 impl Session {
-    pub async fn root(&self) -> Result<Ino, SessionError> {
-        output!(Root, self.call(Call::Root).await?)
-    }
-
     /// Returns the outcome and the reply's payload.
     pub async fn request(&self, op: Op, extension: Option<Extension>) -> Result<(Outcome, Bytes), SessionError> {
-        match self.call(Call::Request(op, extension)).await? {
-            Output::Reply(outcome, payload) => Ok((*outcome, payload)),
-            _ => Err(SessionError::wrong_reply()),
-        }
+        let (client, wait_limit) = (self.client(), self.client().patience());
+        let wait_limit = if extension.is_some() { wait_limit.bounded(client.timeout()) } else { wait_limit };
+        let is_batched = is_per_entry(&op, extension.as_ref());
+        let request = Request::new(op).with_modifier(extension);
+        let reply = match is_batched {
+            true => client.requests().call_batched(request, &wait_limit).await?,
+            false => client.requests().call(request, &wait_limit).await?,
+        };
+        Ok((reply.outcome, reply.payload))
     }
 
     /// Sends a request that returns a `T`.
@@ -123,9 +77,8 @@ impl Session {
         Ok(T::from_wire(outcome, &payload)?)
     }
 
-    /// The client, if it is in this process.
-    pub(crate) fn client(&self) -> Option<&Client> {
-        if let Session::Direct(client) = self { Some(client) } else { None }
+    pub fn client(&self) -> &Client {
+        &self.0
     }
 
     pub(crate) fn reader(&self, window: RangeInclusive<usize>) -> ExtentReader<SessionError> {
@@ -136,11 +89,20 @@ impl Session {
     /// The content of an extent that came with this payload.
     pub async fn read(self, extent: StoredExtent, payload: Bytes) -> Result<Bytes, SessionError> {
         let inline = extent.inline.map(|(from, len)| part(&payload, from, len).ok_or_else(SessionError::wrong_reply));
-        self.plain(Call::Read(extent, inline.transpose()?)).await
+        part(&read_chunk(self.client(), &extent, inline.transpose()?).await?, extent.chunk_from, extent.len)
+            .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
     }
 
-    pub async fn decrypt_link(&self, target: SealedValue) -> Result<Bytes, SessionError> {
-        self.plain(Call::DecryptLink(target)).await
+    pub fn decrypt_link(&self, target: SealedValue) -> Result<Bytes, SessionError> {
+        Ok(self.0.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?.into())
+    }
+
+    pub fn decrypt_xattr(&self, value: SealedValue) -> Result<Bytes, SessionError> {
+        Ok(self.0.keys().open_value(ValuePurpose::Xattr, &value).map_err(SessionError::failed)?.into())
+    }
+
+    pub fn encrypt(&self, purpose: ValuePurpose, plain: &[u8]) -> SealedValue {
+        self.0.keys().seal_value(purpose, plain)
     }
 
     /// Waits until the server has the files that programs have closed, on every mount.
@@ -198,48 +160,7 @@ impl Session {
     }
 
     pub async fn close(self) {
-        // If this fails, the session expires by itself.
-        let _ = self.call(Call::Close).await;
-    }
-
-    async fn plain(&self, call: Call) -> Result<Bytes, SessionError> {
-        output!(Plain, self.call(call).await?)
-    }
-
-    async fn call(&self, call: Call) -> Result<Output, SessionError> {
-        match self {
-            Session::Direct(client) => execute(client, call).await,
-            Session::Relayed(relay) => relay.call(call).await,
-        }
-    }
-}
-
-pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError> {
-    match call {
-        Call::Root | Call::Borrow => Ok(Output::Root(client.root())),
-        Call::Share(call) => sharing::execute(client, call).await,
-        Call::Relocation(call) => Box::pin(relocation::execute(client, call)).await,
-        Call::Close => {
-            client.clone().close().await;
-            Ok(Output::Done)
-        }
-        Call::Request(op, extension) => {
-            let wait_limit = client.patience();
-            let wait_limit = if extension.is_some() { wait_limit.bounded(client.timeout()) } else { wait_limit };
-            let is_batched = is_per_entry(&op, extension.as_ref());
-            let request = Request::new(op).with_modifier(extension);
-            let reply = match is_batched {
-                true => client.requests().call_batched(request, &wait_limit).await?,
-                false => client.requests().call(request, &wait_limit).await?,
-            };
-            Ok(Output::Reply(Box::new(reply.outcome), reply.payload))
-        }
-        Call::Read(extent, inline) => read(client, extent, inline).await.map(Output::Plain),
-        Call::DecryptLink(target) => {
-            let plain =
-                client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?;
-            Ok(Output::Plain(plain.into()))
-        }
+        self.0.close().await;
     }
 }
 
@@ -253,11 +174,6 @@ fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
         ) => true,
         _ => *op != Extension::CARRIER && matches!(op, Op::View(_) | Op::Upload(_) | Op::Delete(_)),
     }
-}
-
-async fn read(client: &Client, extent: StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
-    part(&read_chunk(client, &extent, inline).await?, extent.chunk_from, extent.len)
-        .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
 }
 
 async fn read_chunk(client: &Client, extent: &StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {

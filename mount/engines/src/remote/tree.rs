@@ -237,7 +237,7 @@ impl Tree {
             Some(sealed) => sealed,
             None => self.session.ask(Op::View(View::Readlink { ino }), self.modifier()).await?,
         };
-        self.session.decrypt_link(sealed).await
+        self.session.decrypt_link(sealed)
     }
 
     pub async fn xattrs(&self, path: &OsStr, attr: &Attr) -> Result<BTreeMap<Vec<u8>, SealedValue>, RemoteError> {

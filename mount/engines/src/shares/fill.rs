@@ -134,7 +134,7 @@ impl<'a> Fill<'a> {
         let mut new = new_inode(source);
         if source.kind == FileKind::Symlink {
             let target = self.from.readlink(source.ino).await?;
-            new.target = Some(self.to.session.encrypt(ValuePurpose::SymlinkTarget, target).await?);
+            new.target = Some(self.to.session.encrypt(ValuePurpose::SymlinkTarget, &target));
         }
         let (dir, name) = slot(step)?;
         self.change(Upload::Create { dir, name, new }).await

@@ -5,7 +5,7 @@ use super::{folder, relocate};
 use crate::history::snapshots;
 use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
-use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, names};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
@@ -109,20 +109,21 @@ pub async fn grant(
 async fn admit(home: &Tree, share: &ShareInfo, grant: &Grant, keys: &[UserKey]) -> Result<()> {
     let session = &home.session;
     if let Some(limit) = &grant.limit {
-        session.sharing(ShareCall::Amend(share.namespace, limit.clone())).await?;
+        session.account(|it| it.amend_share(share.namespace, limit)).await?;
     }
     for key in keys {
-        session.sharing(ShareCall::Grant(share.namespace, key.clone(), grant.role)).await?;
+        session.account(|it| it.grant_share(share.namespace, key, grant.role)).await?;
     }
     if !share.suspended.is_empty() {
-        session.sharing(ShareCall::Amend(share.namespace, ShareChange::Confirm(grant.members.clone()))).await?;
+        let confirm = ShareChange::Confirm(grant.members.clone());
+        session.account(|it| it.amend_share(share.namespace, &confirm)).await?;
     }
     Ok(())
 }
 
 pub async fn amend(home: &Tree, path: &OsStr, change: ShareChange) -> Result<ShareInfo> {
     let share = existing_share(home, path).await?;
-    home.session.sharing(ShareCall::Amend(share.namespace, change)).await?;
+    home.session.account(|it| it.amend_share(share.namespace, &change)).await?;
     Ok(share)
 }
 
@@ -135,7 +136,8 @@ pub async fn confirm(home: &Tree, path: Option<&OsStr>) -> Result<Vec<ShareInfo>
     };
     shares.retain(|share| share.role == Some(Role::Owner) && !share.suspended.is_empty());
     for share in &shares {
-        home.session.sharing(ShareCall::Amend(share.namespace, ShareChange::Confirm(share.suspended.clone()))).await?;
+        let confirm = ShareChange::Confirm(share.suspended.clone());
+        home.session.account(|it| it.amend_share(share.namespace, &confirm)).await?;
     }
     Ok(shares)
 }
@@ -187,7 +189,7 @@ pub async fn transfer(
     // Finish an interrupted `kfs share` now, while this user is still the owner.
     relocate::remove_original(home, &share, reporter).await?;
     pins.iter().try_for_each(Pin::save)?;
-    let transferred = home.session.sharing(ShareCall::Transfer(share.namespace, key.clone())).await;
+    let transferred = home.session.account(|it| it.transfer_share(share.namespace, &key)).await;
     transferred.with_context(|| format!("cannot transfer {} to {}", path_of(&share), key.name))?;
     Ok((share, key))
 }
@@ -198,8 +200,7 @@ pub async fn accept(home: &Tree, path: &OsStr, confirmed: Option<String>) -> Res
     shares.retain(is_visible);
     let place = locate(&home.session, &names(path)?, &shares).await.map_err(RemoteError::call(path))?;
     let Place::Share { share, .. } = place else { bail!("{} is not a share; see `kfs shares`", shown(path)) };
-    let id = share.namespace;
-    home.session.sharing(confirmed.map_or(ShareCall::Accept(id), |key| ShareCall::Confirm(id, key))).await?;
+    home.session.account(|it| it.accept_key(share.namespace, confirmed.as_deref())).await?;
     Ok(*share)
 }
 
@@ -219,11 +220,11 @@ pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
 async fn checked_keys(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(Vec<UserKey>, Vec<Pin>)> {
     let (Grant { members, fingerprint, state_dir, .. }, session) = (grant, &home.session);
     ensure!(fingerprint.is_none() || members.len() == 1, "--fingerprint is the key of one user; add that user alone");
-    let owner = session.user_key(None).await?;
+    let owner = session.own_key();
     let (mut keys, mut pins) = (Vec::new(), Vec::new());
     for member in members {
         ensure!(owner.name != *member, "you are {member}; name another user to share with");
-        let key = match session.user_key(Some(member.clone())).await {
+        let key = match session.account(|it| it.user_key(member)).await {
             Err(SessionError::Refused(Refusal::NoSuchUser)) => {
                 bail!("there is no user {member}; check the name with your administrator")
             }
@@ -239,7 +240,7 @@ pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<Share
     let share = existing_share(home, path).await?;
     let was_member = share.members.iter().any(|current| current.user.name == member);
     // Also for a non-member: an interrupted command may not have waited for the sessions to end.
-    home.session.sharing(ShareCall::Revoke(share.namespace, member.clone())).await?;
+    home.session.account(|it| it.revoke_share(share.namespace, &member)).await?;
     ensure!(was_member, "{member} is not a member of {}; see `kfs shares`", path_of(&share));
     Ok(share)
 }
@@ -253,7 +254,7 @@ pub async fn rekey(home: &Tree, path: &OsStr, epoch: Option<u32>) -> Result<(Sha
         "{} has reached its last key epoch; move its files into a new share",
         path_of(&share)
     );
-    home.session.sharing(ShareCall::Rekey(share.namespace, epoch)).await?;
+    home.session.account(|it| it.rekey_share(share.namespace, epoch)).await?;
     Ok((share, epoch))
 }
 
@@ -284,8 +285,8 @@ pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
         let _ = tree.session.barrier().await;
     }
     home.close_shares().await;
-    home.session.sharing(ShareCall::Leave(share.namespace)).await?;
-    let own = home.session.user_key(None).await?;
+    home.session.account(|it| it.leave_share(share.namespace)).await?;
+    let own = home.session.own_key();
     if share.members.iter().any(|member| member.user != own && member.role.can_write()) {
         reporter.notice(format!(
             "any unsent changes to {shared} from before your password reset stay in their journal until you are added again"
@@ -319,7 +320,7 @@ pub async fn delete_share(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
         }
         let folder = folder::path(home, &share).await?;
         home.close_shares().await;
-        home.session.sharing(ShareCall::Delete(share.namespace)).await?;
+        home.session.account(|it| it.delete_share(share.namespace)).await?;
         folder::remove_link(home, folder.as_deref().unwrap_or(path)).await?;
     } else {
         relocate::cancel(home, &share, reporter).await?;

@@ -12,7 +12,7 @@ use super::inventory::{Inventory, Item, nested};
 use super::space::{Disk, HistoryCost};
 use super::{privacy, writers};
 use crate::remote::place::{is_link_target, lookup, path_of};
-use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
 use crate::report::Reporter;
 use anyhow::{Context, Result, bail, ensure};
@@ -77,7 +77,7 @@ pub async fn into_share(
     }
     let mut folder = Folder::read(home, Path::new(path), &dir, mark?, reporter).await?;
     folder.preflight(unfinished.is_some(), reporter).await?;
-    let share = home.session.create_share(name, dir.ino).await?;
+    let share = home.session.account(|it| it.create_share(&name, dir.ino)).await?;
     let (size, shared) = (BinaryBytes(folder.inventory.usage().bytes), path_of(&share));
     reporter.notice(format!("copying {} ({size}) to {shared}, without its earlier versions", shown(path)));
     let unfinished = format!(
@@ -168,7 +168,7 @@ pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> 
         remove_spare_link(home, dir, share).await?;
     }
     home.close_shares().await;
-    Ok(home.session.sharing(ShareCall::Delete(share.namespace)).await.map(drop)?)
+    Ok(home.session.account(|it| it.delete_share(share.namespace)).await?)
 }
 
 impl<'a> Folder<'a> {

@@ -27,12 +27,12 @@ impl Resets {
         let current = shares.iter().filter(|share| share.role.is_some());
         let users =
             BTreeSet::from_iter(current.flat_map(|share| &share.members).map(|member| member.user.name.clone()));
-        let fetch = async |user: UserName| match home.session.user_key(Some(user.clone())).await {
+        let fetch = async |user: UserName| match home.session.account(|it| it.user_key(&user)).await {
             Err(SessionError::Refused(Refusal::NoSuchUser)) => Ok((user, None)),
             key => key.map(|key| (user, Some(key))),
         };
         let keys = stream::iter(users).map(fetch).buffer_unordered(LISTINGS_IN_FLIGHT).try_collect().await?;
-        Ok(Resets { keys, own: home.session.user_key(None).await?, entry: home.shares_entry().await? })
+        Ok(Resets { keys, own: home.session.own_key(), entry: home.shares_entry().await? })
     }
 
     pub fn is_locked_out(&self, member: &UserKey) -> bool {

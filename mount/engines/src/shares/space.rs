@@ -61,7 +61,7 @@ impl HistoryCost {
             BinaryBytes(needed),
             BinaryBytes(limit.saturating_sub(used)),
             if needed <= limit { purge } else { "" },
-            home.session.user_key(None).await?.name,
+            home.session.own_key().name,
             (used + needed).div_ceil(1 << 20) + 1
         )
     }

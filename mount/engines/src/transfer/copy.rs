@@ -22,7 +22,7 @@ impl Transfer<'_> {
         let (uploader, target) = self.target(step, &step.source.expect("a copy has a source"))?;
         let copied = match source.attr.kind {
             FileKind::Symlink => uploader.symlink(&target, &source.tree.readlink(source.attr.ino).await?).await,
-            _ => uploader.copy(source, &target, progress).await,
+            _ => self.with_space(step, async || uploader.copy(source, &target, progress).await).await,
         };
         self.published(step, copied)
     }

@@ -94,12 +94,9 @@ impl Download<'_> {
         };
         let is_equal = |extent: &StoredExtent| {
             visit(extent);
-            Ok(client
-                .zip(read_extent(local, extent))
-                .is_some_and(|(client, plain)| client.content().holds(extent, &plain)))
+            Ok(read_extent(local, extent).is_some_and(|plain| client.content().holds(extent, &plain)))
         };
-        // A relayed session has no keys for `holds`, and so needs all content.
-        match self.read_pages(0..u64::MAX, client.is_none(), is_equal, data, hole).await {
+        match self.read_pages(0..u64::MAX, false, is_equal, data, hole).await {
             Err(error) if error.is::<Differs>() => Ok(None),
             attr => Ok(Some(attr?).filter(|attr| attr.size == size)),
         }
@@ -137,7 +134,7 @@ impl Download<'_> {
         let mut end = wanted.start;
         let mut reader = tree.session.reader(2..=MAX_WINDOW);
         // New connections would idle for a second while the reader's window grows to two chunks for each.
-        let least_window = || tree.session.client().map_or(0, |client| 2 * client.content().download_connections());
+        let least_window = || 2 * tree.session.client().content().download_connections();
         let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
         loop {
             let mut page =
@@ -164,9 +161,7 @@ impl Download<'_> {
                     // Yield, so that Ctrl-C is handled during a long run of skipped extents.
                     tokio::task::yield_now().await;
                 } else {
-                    if let Some(client) = tree.session.client() {
-                        allowance.announce(client, Topic::Bulk, extent.len as usize);
-                    }
+                    allowance.announce(tree.session.client(), Topic::Bulk, extent.len as usize);
                     let turn = allowance.pace(extent.len as usize);
                     reader.start(extent, turn);
                 }

@@ -11,7 +11,7 @@ pub(super) use moving::Mover;
 use super::run::{Direction, Transfer};
 use super::sources::open_file;
 use super::stream::Stream;
-use super::upload::{Block, Inherit, LocalSource, Overwrite, Target, Uploader};
+use super::upload::{Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploader, is_out_of_space};
 use super::{ResumeKey, is_large, read_chunk, with_path};
 use crate::job::plan::{Existing, Facts, Kind};
 use crate::job::{Copied, Node, Place, Selection, Source, Step};
@@ -112,6 +112,17 @@ impl Transfer<'_> {
         pipeline(dirs.into_iter().map(&sweep)).await.map(drop)
     }
 
+    /// A job of small files looks for leftovers only once the quota is in its way.
+    pub(super) async fn with_space(&self, step: &Step, send: impl AsyncFn() -> Result<Attr>) -> Result<Attr> {
+        match send().await {
+            Err(error) if self.is_small && is_out_of_space(&error) => {
+                Box::pin(self.remove_leftovers(std::slice::from_ref(step))).await?;
+                Box::pin(send()).await
+            }
+            sent => sent,
+        }
+    }
+
     pub(super) async fn upload(&self, step: &Step, progress: &ProgressBar) -> Result<Copied> {
         let (source, facts) = (step.input(), step.source.expect("a copy has a source"));
         let published = if let Some(stream) = self.stream(source) {
@@ -122,7 +133,7 @@ impl Transfer<'_> {
             let (uploader, target) = self.target(step, &facts)?;
             uploader.symlink(&target, link.as_os_str().as_bytes()).await
         } else {
-            self.send_file(step, progress).await
+            self.with_space(step, async || self.send_file(step, progress).await).await
         };
         self.published(step, published)
     }
@@ -209,6 +220,11 @@ impl Transfer<'_> {
             _ => Err(with_path(step.path.as_os_str(), error)),
         }
     }
+}
+
+/// Whether the step needs no temporary file.
+pub(super) fn is_small(step: &Step) -> bool {
+    step.source.is_some_and(|source| source.kind == Kind::File && source.bytes <= MAX_SMALL_BYTES as u64)
 }
 
 fn expected(target: Option<&Node>) -> Expected {

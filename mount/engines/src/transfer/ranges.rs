@@ -52,8 +52,7 @@ impl PinnedFile {
             let overlapping = page.extents.iter().filter(|it| it.offset < wanted.end && end_of(it) > wanted.start);
             let extents = &Vec::from_iter(overlapping.cloned());
             let reader = tree.session.reader(MAX_WINDOW..=MAX_WINDOW);
-            let reader =
-                reader.within(wanted.clone(), attr.ino.0, tree.session.client().map(|client| client.content().clone()));
+            let reader = reader.within(wanted.clone(), attr.ino.0, Some(tree.session.client().content().clone()));
             let deliver = |start: u64, content: &[u8]| {
                 fill_hole(std::mem::replace(&mut offset, start + content.len() as u64)..start, &mut sink)?;
                 sink(content)

@@ -3,7 +3,7 @@
 //! The files keep their inodes, times and versions.
 
 use super::delta::is_eligible;
-use crate::remote::session::{Output, SessionError, ShareCall, referenced_prefix};
+use crate::remote::session::{SessionError, referenced_prefix};
 use crate::remote::{RemoteError, Tree, Visited, child, gather};
 use crate::report::{Reporter, Work};
 use anyhow::{Result, bail};
@@ -136,8 +136,7 @@ async fn rechunk_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> 
         let rewrite = |extents: Vec<StoredExtent>| async move {
             let _slot = slots.acquire().await?;
             let inline = extents[0].inline.and_then(|(from, len)| part(&page.payload, from, len));
-            let output = tree.session.sharing(ShareCall::Rechunk { ino, extents, inline }).await?;
-            anyhow::Ok(matches!(output, Output::Rechunked { is_rewritten: true }))
+            anyhow::Ok(Box::pin(tree.session.rechunk(ino, extents, inline)).await?)
         };
         let mut results = stream::iter(chunks.into_values()).map(rewrite).buffer_unordered(CHUNKS_IN_FLIGHT);
         while let Some(is_rewritten) = results.try_next().await? {

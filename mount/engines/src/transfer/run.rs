@@ -3,9 +3,10 @@
 use super::copy::Projects;
 use super::delta::Index;
 use super::flow::Flow;
-use super::put::Mover;
+use super::put::{Mover, is_small};
 use super::sources::{Named, Scope};
 use super::stream::Stream;
+use super::tops::Located;
 use super::unfinished::Unfinished;
 use super::{Options, STANDARD, TargetMode, Uploaders};
 use crate::job::plan::{Action, Attributes};
@@ -13,6 +14,7 @@ use crate::job::{Carrier, Copied, Job, Node, Place, Step};
 use crate::remote::{RemoteError, Tree};
 use crate::report::{Failures, Reporter};
 use anyhow::{Context, Error, Result, ensure};
+use futures_util::future::{OptionFuture, join};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
@@ -51,6 +53,8 @@ pub struct Transfer<'a> {
     /// The live sources of a mirror between remote trees, which may lie inside its target.
     pub(super) originals: RefCell<BTreeSet<Ino>>,
     pub(super) projects: Projects,
+    /// Each step is a file that takes one request.
+    pub(super) is_small: bool,
 }
 
 pub async fn put(
@@ -127,6 +131,7 @@ impl<'a> Transfer<'a> {
             nested: RefCell::default(),
             originals: RefCell::default(),
             projects: Projects::default(),
+            is_small: false,
         }
     }
 
@@ -139,13 +144,17 @@ impl<'a> Transfer<'a> {
             return Box::pin(self.get_into_stream(paths, to, stream)).await;
         }
         self.mover = self.options.move_after.map(|min_age| Mover::new(paths, min_age, &self)).transpose()?;
-        let sources = Vec::from_iter(Box::pin(self.open(paths)).await?.into_iter().flatten());
+        let (home, is_copy) = (self.home, self.direction == Direction::Copy);
+        let target = OptionFuture::from(is_copy.then(|| Box::pin(Located::for_copy(home, to))));
+        let (sources, mut target) = join(Box::pin(self.open(paths)), target).await;
+        let sources = Vec::from_iter(sources?.into_iter().flatten());
         let Some(first) = sources.first() else { return Ok(()) };
         let unfinished = self.unfinished(paths, first, to);
         let mut steps = Vec::new();
         // If another job creates the target first, this one acts as if it had started later.
         for _ in 0..2 {
-            let (tops, is_inside) = Box::pin(self.choose_targets(paths, &sources, to, &unfinished)).await?;
+            let (tops, is_inside) =
+                Box::pin(self.choose_targets(paths, &sources, (to, target.take().transpose()?), &unfinished)).await?;
             steps = Box::pin(self.job.plan(tops, &self)).await?;
             self.check_copies(&mut steps)?;
             if is_inside || Box::pin(self.create_top(&mut steps, to, &unfinished)).await? {
@@ -166,7 +175,7 @@ impl<'a> Transfer<'a> {
     pub async fn plan(mut self, path: &Path, to: &Path) -> Result<Vec<Step>> {
         let paths = [as_name(path).into()];
         let Some(source) = self.open(&paths).await?.pop().flatten() else { return Ok(Vec::new()) };
-        let (tops, _) = Box::pin(self.choose_targets(&paths, &[source], to, &Unfinished::default())).await?;
+        let (tops, _) = Box::pin(self.choose_targets(&paths, &[source], (to, None), &Unfinished::default())).await?;
         Box::pin(self.job.plan(tops, &self)).await
     }
 
@@ -186,9 +195,11 @@ impl<'a> Transfer<'a> {
     }
 
     async fn execute(&mut self, steps: &[Step]) -> Result<()> {
+        self.is_small = steps.iter().all(is_small);
         if !self.options.dry_run {
             match self.direction {
                 Direction::Get => super::get::remove_leftovers(steps),
+                _ if self.is_small => {}
                 _ => self.remove_leftovers(steps).await?,
             }
             self.find_projects(steps).await?;

@@ -11,8 +11,8 @@ use crate::job::plan::Action;
 use crate::job::{Effect, Node, Place, Source, Step, Top};
 use crate::remote::place::may_link_to_share;
 use crate::remote::{
-    Destination, Entry, RemoteError, VISITS_IN_FLIGHT, is_connection_failure, means_directory, names, no_directory,
-    path_of, umask,
+    Destination, Entry, RemoteError, Tree, VISITS_IN_FLIGHT, is_connection_failure, means_directory, names,
+    no_directory, path_of, umask,
 };
 use anyhow::{Context, Error, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
@@ -31,10 +31,29 @@ pub(super) struct Located {
     node: Option<Node>,
 }
 
+impl Located {
+    /// Looks up the target that `kfs cp` names.
+    pub async fn for_copy(home: &Tree, to: &Path) -> Result<Located> {
+        Located::remote(home, path_of(&names(to.as_os_str())?).as_ref()).await
+    }
+
+    async fn remote(home: &Tree, path: &Path) -> Result<Located> {
+        match home.destination(path.as_os_str()).await {
+            Ok(Some(Destination { tree, dir, existing, .. })) => {
+                let node = existing.map(|attr| Entry { tree: tree.clone(), path: path.into(), attr }.into());
+                Ok(Located { dir: Some(Place::Remote(tree, dir)), node })
+            }
+            Ok(None) => Ok(Located { dir: None, node: Some(home.open(path.as_os_str()).await?.into()) }),
+            Err(RemoteError::NotFound { .. }) => Ok(Located::default()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
 impl Transfer<'_> {
     pub(super) fn unfinished(&self, paths: &[OsString], first: &Source, to: &Path) -> Unfinished {
         let (kind, options) = (Sources::of(paths.len(), first.node.facts().is_dir()), self.options);
-        let prefix = self.home.session.client().map(|client| client.prefix().to_string()).unwrap_or_default();
+        let prefix = self.home.session.client().prefix();
         let (root, is_past) = (self.from.root.0, self.from.is_past());
         match self.direction {
             Direction::Put => Unfinished::of(&format!("put {prefix} {root}"), &first.path, to.as_ref(), kind, options),
@@ -46,12 +65,12 @@ impl Transfer<'_> {
         }
     }
 
-    /// Applies the rule for targets. Also returns whether the sources go inside `to`.
+    /// Applies the rule for targets. `found` is `to`, if it was looked up. Also returns whether the sources go inside.
     pub(super) async fn choose_targets(
         &mut self,
         paths: &[OsString],
         sources: &[Source],
-        to: &Path,
+        (to, found): (&Path, Option<Located>),
         unfinished: &Unfinished,
     ) -> Result<(Vec<Top>, bool)> {
         let kind = Sources::of(paths.len(), sources[0].node.facts().is_dir());
@@ -62,7 +81,10 @@ impl Transfer<'_> {
             Direction::Put if !to.as_os_str().is_empty() => to.to_owned(),
             _ => path_of(&names(to.as_os_str())?).into(),
         };
-        let mut found = self.locate(&path).await?;
+        let mut found = match found {
+            Some(found) => found,
+            None => self.locate(&path).await?,
+        };
         if let Some(dir) = found.node.as_ref().filter(|node| node.facts().is_dir())
             && unfinished.resumes(dir, to.as_os_str(), self.job.reporter).await?
         {
@@ -215,15 +237,7 @@ impl Transfer<'_> {
             let node = path.symlink_metadata().ok().map(Node::from);
             return Ok(Located { dir: dir_of(path).is_dir().then_some(Place::Local), node });
         }
-        match self.home.destination(path.as_os_str()).await {
-            Ok(Some(Destination { tree, dir, existing, .. })) => {
-                let node = existing.map(|attr| Entry { tree: tree.clone(), path: path.into(), attr }.into());
-                Ok(Located { dir: Some(Place::Remote(tree, dir)), node })
-            }
-            Ok(None) => Ok(Located { dir: None, node: Some(self.home.open(path.as_os_str()).await?.into()) }),
-            Err(RemoteError::NotFound { .. }) => Ok(Located::default()),
-            Err(error) => Err(error.into()),
-        }
+        Located::remote(self.home, path).await
     }
 
     async fn find_or_create(&self, dir: &Path) -> Result<Located> {

@@ -85,9 +85,8 @@ impl Unfinished {
 
     /// Ends the record once the transfer to `top` can no longer be lost.
     pub async fn complete(&self, top: Option<&Place>) {
-        if let Some(Place::Remote(tree, _)) = top.filter(|_| self.file.as_ref().is_some_and(|file| file.exists()))
-            && let Some(client) = tree.session.client()
-        {
+        if let Some(Place::Remote(tree, _)) = top.filter(|_| self.file.as_ref().is_some_and(|file| file.exists())) {
+            let client = tree.session.client();
             // The logout would wait for this, and the command can still be interrupted or fail until then.
             client.durability().wait_until_durable().await;
             if client.durability().check(LossMark::LOGIN).is_err() {

@@ -29,12 +29,13 @@ use requests::Requests;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use temporaries::{Temporaries, Temporary};
 use writer::Writer;
 
 const PRIVATE_MODE: u32 = 0o600;
 /// The largest file that is published with one request. A larger one would fill a Kafka record alone.
-const MAX_SMALL_BYTES: usize = 64 << 10;
+pub(super) const MAX_SMALL_BYTES: usize = 64 << 10;
 
 /// Uploads files to one namespace. Errors from the server are [`SessionError`]s without a path.
 #[derive(Clone)]
@@ -146,7 +147,9 @@ impl Uploader {
                 Some(Block::Data(plain)) if plain.len() <= MAX_SMALL_BYTES => {
                     let Some(second) = next().await? else {
                         let bytes = if is_zero(&plain) { 0 } else { plain.len() };
-                        self.quota.check_small(self, bytes as u64).await?;
+                        if self.quota.is_tight.load(Ordering::Relaxed) {
+                            self.quota.check_small(self, bytes as u64).await?;
+                        }
                         allowance.pace(bytes).await;
                         progress.inc(plain.len() as u64);
                         return Ok(Uploaded::Buffered(plain));
@@ -168,7 +171,16 @@ impl Uploader {
                 let encrypted = (!is_zero(&plain)).then(|| self.client.content().encrypt_now(&plain)).transpose()?;
                 let (key, payload) = encrypted.map(|content| (content.key, content.sealed)).unzip();
                 let content = NewContent::Inline { size: plain.len() as u32, key };
-                Ok(self.create_whole(target, content, payload.unwrap_or_default()).await?)
+                let (payload, was_checked) = (payload.unwrap_or_default(), self.quota.is_tight.load(Ordering::Relaxed));
+                match self.create_whole(target, content.clone(), payload.clone()).await {
+                    Err(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)) if !was_checked => {
+                        self.quota.is_tight.store(true, Ordering::Relaxed);
+                        // This also releases the files that the session has deleted or replaced.
+                        Box::pin(self.quota.check_small(self, plain.len() as u64)).await?;
+                        Ok(Box::pin(self.create_whole(target, content, payload)).await?)
+                    }
+                    created => Ok(created?),
+                }
             }
         }
     }
@@ -257,7 +269,7 @@ impl Uploader {
     }
 
     fn session(&self) -> Session {
-        Session::Direct(self.client.clone())
+        Session(self.client.clone())
     }
 
     pub async fn symlink(&self, target: &Target, link: &[u8]) -> Result<Attr> {
@@ -292,6 +304,6 @@ impl Uploader {
     }
 }
 
-fn is_out_of_space(error: &anyhow::Error) -> bool {
+pub(super) fn is_out_of_space(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)))
 }

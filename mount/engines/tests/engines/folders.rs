@@ -299,7 +299,7 @@ async fn read(tree: &Tree, file: &str) -> Result<String> {
 
 async fn link(home: &Tree, at: &str, target: &'static str) -> Result<()> {
     let (dir, name) = home.parent(path(at)).await?;
-    let target = Some(home.session.encrypt(ValuePurpose::SymlinkTarget, target.into()).await?);
+    let target = Some(home.session.encrypt(ValuePurpose::SymlinkTarget, target.as_bytes()));
     let (kind, uid, gid) = (FileKind::Symlink, Owner::Namespace, Owner::Namespace);
     let new = NewInode { kind, mode: 0o777, umask: 0, uid, gid, rdev: 0, target, ino: None, reserved: false };
     Ok(home.call(path(at), Op::Upload(Upload::Create { dir, name, new })).await.map(drop)?)

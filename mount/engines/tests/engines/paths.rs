@@ -4,7 +4,6 @@ use super::cluster::with_cluster;
 use super::tree_commands::within;
 use super::users::replace;
 use anyhow::Result;
-use kfs_engines::remote::session::ShareCall;
 use kfs_engines::remote::{RemoteError, Tree};
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::write_entry;
@@ -65,7 +64,7 @@ fn a_share_that_the_user_has_left_is_gone_for_a_client_that_had_opened_it() {
     with_cluster(async |near, far, _| {
         let file = OsStr::new("/Shared/alice/team/f");
         let share = far.open(file).await?.attr.ino.namespace();
-        near.session.sharing(ShareCall::Leave(share)).await?;
+        near.session.account(|it| it.leave_share(share)).await?;
         assert!(matches!(far.open_file(file).await, Err(RemoteError::NotFound { .. })));
         Ok(())
     });

@@ -9,7 +9,6 @@ use kfs_engines::history::compare::{self, Pair};
 use kfs_engines::history::purge::Purge;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::undelete;
-use kfs_engines::remote::session::ShareCall;
 use kfs_engines::remote::{Remote, Tree, Usage, pipeline};
 use kfs_engines::report::Silent;
 use kfs_engines::shares::members;
@@ -74,7 +73,7 @@ fn a_write_during_a_restore_stays_unless_its_undo_state_has_it() {
             let ino = near.resolve(file).await?.ino;
             let append = async {
                 sleep_ms(delay * ROUND_TRIP_MS).await;
-                let write = near.session.sharing(ShareCall::Write { ino, offset: 3, plain: "more".into() }).await;
+                let write = near.session.write(ino, 3, "more".into()).await;
                 anyhow::Ok(write.is_ok() && near.linked_inode(file, ino).await?.is_some())
             };
             let target = Target { live: far, leftovers: &Leftovers::default(), reporter: &Silent };
@@ -203,7 +202,7 @@ fn a_long_listing_and_a_fragmented_file_are_undeleted_whole() {
         pipeline(files.iter().map(|file| replace(near, file, b"x"))).await?;
         let (ino, extents) = (near.resolve(&files[0]).await?.ino, Upload::MAX_PIECES as u64 + 1);
         for number in 1..extents {
-            near.session.sharing(ShareCall::Write { ino, offset: 2 * number, plain: "x".into() }).await?;
+            near.session.write(ino, 2 * number, "x".into()).await?;
         }
         near.remove(path, true).await?;
         let source = undelete::find_source(near, path, false, &Silent).await?.context("exists")?;

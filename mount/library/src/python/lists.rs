@@ -2,7 +2,7 @@
 //!
 //! Each path that fails is a part of the reply, and the others continue. Only an outage fails the request.
 
-use super::channel::Channel;
+use super::replies::Parts;
 use super::requests::encode;
 use crate::view::{is_virtual, split, unless_outage};
 use crate::writer::{self, Intent};
@@ -31,7 +31,7 @@ pub type Pair = (PathBuf, PathBuf);
 
 pub struct Lists<'a> {
     pub kfs: &'a Kfs,
-    pub channel: &'a Channel,
+    pub parts: Parts<'a>,
 }
 
 impl Lists<'_> {
@@ -119,7 +119,7 @@ impl Lists<'_> {
             let find = async |path: &PathBuf| failures.check(removal.find(home, path.as_os_str(), 0).await);
             self.until_cancelled(async {
                 let tops: Vec<_> = stream::iter(paths).map(&find).buffered(VISITS_IN_FLIGHT).try_collect().await?;
-                removal.run(home, tops.into_iter().flatten().collect(), self.channel, failures).await
+                removal.run(home, tops.into_iter().flatten().collect(), &self.parts, failures).await
             })
             .await
         })
@@ -127,7 +127,7 @@ impl Lists<'_> {
 
     /// Copies each source to its target. A directory brings only the entries that other pairs name.
     pub fn transfer(&self, direction: Direction, view: &View, mut pairs: Vec<Pair>) -> Result<()> {
-        let on_change = |change: Change<'_>| self.channel.report(&json!({ "copied": encode(change.path) }));
+        let on_change = |change: Change<'_>| self.parts.report(&json!({ "copied": encode(change.path) }));
         let options = Options { dereference: true, on_change: Some(&on_change), ..Options::default() };
         let uploaders = &self.kfs.connection.uploaders;
         let first = pairs.first().map(|(source, _)| source.clone());
@@ -140,7 +140,7 @@ impl Lists<'_> {
                     pairs = resolve_sources(view, home, pairs).await?;
                 }
                 let from = source_tree(view, home, &pairs).await?;
-                let mut transfer = Transfer::new(direction, home, uploaders, options, self.channel, failures);
+                let mut transfer = Transfer::new(direction, home, uploaders, options, &self.parts, failures);
                 transfer.from = &from;
                 transfer.pairs(pairs).await
             };
@@ -158,7 +158,7 @@ impl Lists<'_> {
     ) -> Result<T> {
         let path = first.map_or(OsStr::new("/"), |path| path.as_os_str());
         // Dropping the failures reports the last of them.
-        self.kfs.connection.run(path, async |home| work(home, &Failures::new(self.channel)).await)
+        self.kfs.connection.run(path, async |home| work(home, &Failures::new(&self.parts)).await)
     }
 
     /// Runs a job for each index. After a cancellation, only those that have begun finish.
@@ -169,7 +169,7 @@ impl Lists<'_> {
         job: impl AsyncFn(usize) -> anyhow::Result<()>,
         failures: &Failures<'_>,
     ) -> anyhow::Result<()> {
-        let attempt = async |index: usize| if self.channel.is_cancelled() { Ok(()) } else { job(index).await };
+        let attempt = async |index: usize| if self.parts.is_cancelled() { Ok(()) } else { job(index).await };
         let mut results = pin!(in_order(0..count, |index| paths_of(*index), &attempt));
         while let Some(result) = results.next().await {
             failures.check(result)?;
@@ -180,13 +180,13 @@ impl Lists<'_> {
     async fn until_cancelled(&self, job: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
         tokio::select! {
             biased;
-            () = self.channel.cancelled() => bail!("the call was cancelled"),
+            () = self.parts.cancelled() => bail!("the call was cancelled"),
             result = Box::pin(job) => result,
         }
     }
 }
 
-impl Reporter for Channel {
+impl Reporter for Parts<'_> {
     fn notice(&self, _: String) {}
 
     fn failure(&self, error: &anyhow::Error) {

@@ -1,11 +1,12 @@
 //! Translates Python's requests into calls of [`Kfs`], and their results into JSON.
 
-use super::channel::Channel;
 use super::lists::{Lists, Pair};
+use super::replies::{Parts, receive_descriptor};
 use crate::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
 use kfs_engines::history::author;
 use kfs_engines::transfer::Direction;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
+use kfs_sys::socket::Channel;
 use proto::message::ChangeKind;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -133,7 +134,7 @@ enum Stream {
 pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
     let mut stream = Stream::None;
     loop {
-        let (request, payload) = channel.receive()?;
+        let (request, payload) = channel.receive_with(None)?;
         let reply = match login {
             Ok(kfs) => match answer(kfs, channel, &mut stream, request, &payload) {
                 Ok(result) => json!({ "done": result }),
@@ -141,13 +142,14 @@ pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
             },
             Err(error) => json!({ "error": describe_error(error), "login_failed": true }),
         };
-        channel.send(&reply, &[])?;
+        channel.send(&reply)?;
     }
 }
 
 fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, payload: &[u8]) -> Result<Value> {
     let view = |at: At| kfs.view(at.map(|(when, micros)| (when, UNIX_EPOCH + Duration::from_micros(micros))));
-    let lists = Lists { kfs, channel };
+    let parts = Parts(channel);
+    let lists = Lists { kfs, parts };
     match (request, &mut *stream) {
         (Request::Info { path, at }, _) => return Ok(describe(&path.0, &view(at).metadata(&path.0)?)),
         (Request::Infos { paths, at }, _) => {
@@ -164,11 +166,16 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             return Ok(Value::from_iter(entry.map(|it| describe(&Path::new("/").join(it.name), &it.metadata))));
         }
         (Request::LocalMode { path, mode }, _) => return Ok(local_mode(&path.0, mode)?.into()),
-        (Request::Inherit { path }, _) => inherit(&path.0, &channel.receive_file()?)?,
+        (Request::Inherit { path }, _) => {
+            let file = receive_descriptor(channel)
+                .and_then(|passed| passed.ok_or(rustix::io::Errno::MFILE))
+                .map_err(io::Error::from)?;
+            inherit(&path.0, &file.into())?;
+        }
         (Request::Walk { path, depth, at }, _) => {
             for entries in view(at).walk_past_locks(&path.0, depth.unwrap_or(usize::MAX))?.chunks(ENTRIES_PER_PART) {
                 let part = Value::from_iter(entries.iter().map(|(path, metadata)| describe(path, metadata)));
-                channel.send(&json!({ "part": part }), &[])?;
+                parts.send(&part, &[])?;
             }
         }
         (Request::ReadRanges { ranges, at }, _) => {
@@ -179,8 +186,8 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
                 offset(start)..end.map_or(size, offset)
             };
             view(at).stream_ranges(&paths, range_of, |index, piece| match piece {
-                Ok(content) => channel.send(&json!({ "part": [index, null] }), content),
-                Err(error) => channel.send(&json!({ "part": [index, describe_error(&error)] }), &[]),
+                Ok(content) => parts.send(&json!([index, null]), content),
+                Err(error) => parts.send(&json!([index, describe_error(&error)]), &[]),
             })?;
         }
         (Request::HasRights, _) => return Ok(has_rights_of_python().into()),
@@ -211,7 +218,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             *stream = Stream::File(Box::new(file));
             return Ok(opened);
         }
-        (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, channel)?,
+        (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, parts)?,
         (Request::Create { path, intent, mode }, _) => {
             let (writer, old_size) = kfs.open_writer(&path.0, intent, mode)?;
             *stream = Stream::Writer(writer);

@@ -34,6 +34,10 @@ pub struct Freshness {
     /// Paths whose remote side the base does not describe.
     unrecorded: BTreeSet<RelPath>,
     fresh: BTreeSet<RelPath>,
+    /// The trees that stay different from the base, however successful a run is.
+    hidden: Changed,
+    /// During the first scan after an empty [`super::Resume`]: everything is fresh, except these trees.
+    pub resumed: Option<BTreeSet<RelPath>>,
 }
 
 #[derive(Default)]
@@ -64,6 +68,16 @@ impl Freshness {
     }
 
     pub fn scanned(&mut self, scope: &Scope, items: &Items) {
+        self.resumed = None;
+        for (path, item) in items {
+            if item.is_pruned
+                || item.is_share()
+                || item.skip.is_some() && (item.now.remote.is_some() || item.base.is_some())
+            {
+                // A pruned tree is about to move.
+                self.hidden.add(if item.is_pruned { RelPath::default() } else { path.clone() });
+            }
+        }
         self.unrecorded.retain(|path| !scope.covers(path) || is_pruned(items, path));
         let is_unrecorded = |item: &Item| {
             let is_hidden = item.skip.is_some() && item.now.remote.is_some();
@@ -71,12 +85,16 @@ impl Freshness {
         };
         self.unrecorded.extend(items.iter().filter(|(_, item)| is_unrecorded(item)).map(|(path, _)| path.clone()));
         // Sync lists the remote directory before it acts on a local change.
-        let has_changes = |dir: &RelPath| {
-            dir.below(items).any(|(_, item)| {
-                (item.skip.is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)
-            })
-        };
-        self.fresh.retain(|dir| !has_changes(dir));
+        self.fresh.retain(|dir| !dir.below(items).any(|(_, item)| has_changed_locally(item)));
+    }
+
+    /// Whether a resumed scan has found local changes, and must be repeated with listings.
+    pub fn ends_resume(&mut self, items: &Items) -> bool {
+        self.resumed.take_if(|_| items.values().any(|item| item.is_edited || has_changed_locally(item))).is_some()
+    }
+
+    pub fn hidden(&self) -> impl Iterator<Item = &RelPath> {
+        self.hidden.0.iter()
     }
 
     /// Notes that sync has moved the base of a tree.
@@ -98,7 +116,8 @@ impl Freshness {
     }
 
     pub fn is_fresh(&self, dir: &RelPath) -> bool {
-        dir.is_within_any(&self.fresh)
+        let is_described = |hidden| !dir.is_within_any(hidden) && !dir.has_below(hidden);
+        dir.is_within_any(&self.fresh) || self.resumed.as_ref().is_some_and(is_described)
     }
 
     fn has_changed(&self, dir: &RelPath) -> bool {
@@ -114,6 +133,10 @@ impl Changed {
     fn add(&mut self, tree: RelPath) {
         self.0.insert(if self.0.len() < MAX_PATHS { tree } else { RelPath::default() });
     }
+}
+
+fn has_changed_locally(item: &Item) -> bool {
+    (item.skip.is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)
 }
 
 #[cfg(test)]

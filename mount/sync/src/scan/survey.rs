@@ -143,6 +143,9 @@ impl Survey {
             let (watcher, found) = (watcher.as_mut(), Scan::default());
             let scanner = Scanner { disk, pairing, sources, withheld, base, freshness, prunes, watcher, scope, found };
             let mut scan = scanner.run(remote, meta.root).await?;
+            if self.freshness.ends_resume(&scan.items) {
+                continue;
+            }
             remote.links.scanned(&scan.items);
             self.sources.scanned(scope, std::mem::take(&mut scan.links), std::mem::take(&mut scan.git_dirs));
             scan.corrections.extend(pauses::apply(&mut scan.items, &self.sources, disk, base));

@@ -130,7 +130,7 @@ fn versions_and_purges_reach_back_across_an_undelete_and_a_rename() {
             replace(tree, path("/keys"), b"secret").await?;
             if has_xattr {
                 let (ino, name) = (tree.resolve(path("/keys")).await?.ino, b"user.a".to_vec());
-                let value = tree.session.encrypt(ValuePurpose::Xattr, "value".into()).await?;
+                let value = tree.session.encrypt(ValuePurpose::Xattr, b"value");
                 tree.call(path("/keys"), Op::Upload(Upload::SetXattr { ino, name, value, how: XattrHow::Set })).await?;
             }
             tree.remove(path("/keys"), false).await?;

@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source};
 use kfs_engines::history::undelete;
 use kfs_engines::remote::place::link_target;
-use kfs_engines::remote::session::ShareCall;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::Silent;
 use kfs_engines::shares::members;
@@ -89,7 +88,7 @@ impl RemoteUsers {
                 Some(old) if *in_place && *size <= CHUNK_BYTES => {
                     let (ino, plain) = (Ino(old.ino), padded(text, *size, Some(old)));
                     let change = AttrChange { size: Some(plain.len() as u64), ..AttrChange::default() };
-                    tree.session.sharing(ShareCall::Write { ino, offset: 0, plain: plain.into() }).await?;
+                    tree.session.write(ino, 0, plain.into()).await?;
                     uploader(&tree).set_attributes(ino, change).await?;
                 }
                 _ => replace(&tree, &path, &padded(text, *size, files.get(file))).await?,

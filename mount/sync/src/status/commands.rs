@@ -5,30 +5,19 @@
 
 use super::growing::Growing;
 use super::lag::{Lag, overlaps};
-use super::{Monitor, Phase, QUERY, TIMEOUT, request, saved, send};
-use crate::events::is_waiting;
+use super::{Ask, Monitor, Phase, TIMEOUT, request, saved, send};
 use crate::model::{Decision, RelPath, Selection};
 use crate::safety::Paths;
 use anyhow::{Context, Result, ensure};
 use kfs_base::mutex::lock;
+use kfs_sys::socket::Channel;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
-
-/// Sync echoes it, and then reads one line with a [`Command`].
-pub(super) const REQUEST: u8 = b'c';
-const MAX_MESSAGE_BYTES: u64 = 16 << 20;
-
-#[derive(Serialize, Deserialize)]
-enum Command {
-    Wait(BTreeSet<RelPath>),
-    Answer(Answer),
-}
 
 /// The user's decision about some of the holds.
 #[derive(Clone, Serialize, Deserialize)]
@@ -41,7 +30,7 @@ pub struct Answer {
 #[derive(Default)]
 pub struct Commands {
     /// Locked after the event queue.
-    waiters: Mutex<Vec<(UnixStream, BTreeSet<RelPath>)>>,
+    waiters: Mutex<Vec<(Channel, BTreeSet<RelPath>)>>,
     answers: Mutex<BTreeMap<RelPath, Decision>>,
 }
 
@@ -55,7 +44,7 @@ pub struct Backlog<'a> {
 /// Waits until the sync of `dir` has caught up with these relative paths, or returns why it has not.
 pub fn wait(dir: &Path, paths: &[PathBuf], timeout: Duration) -> Option<Lag> {
     let paths = BTreeSet::from_iter(paths.iter().map(|path| RelPath::new(path.as_os_str().as_bytes())));
-    exchange(dir, &Command::Wait(paths), timeout).unwrap_or_else(|error| {
+    exchange(dir, &Ask::Wait(paths), timeout).unwrap_or_else(|error| {
         Some(match error.kind() {
             ErrorKind::WouldBlock | ErrorKind::TimedOut => Lag::Busy,
             _ => Lag::Stopped { held_files: saved(dir).held_deletions },
@@ -72,7 +61,7 @@ impl Answer {
 
     /// Returns whether a running sync has taken it.
     pub fn send(&self, dir: &Path) -> Result<bool> {
-        let Ok(report) = request(dir, QUERY) else { return Ok(false) };
+        let Ok(report) = request(dir, None) else { return Ok(false) };
         for hold in &self.holds {
             // A sync that has just started has not found its questions yet.
             let is_skipped = report.skipped.may_ask_for(self.decision.flag(), hold)
@@ -86,7 +75,7 @@ impl Answer {
             let is_held = is_skipped || report.holds.may_have(hold);
             ensure!(is_held, "no deletion is held at {hold}; `kfs status` with the folder's path lists the holds");
         }
-        exchange(dir, &Command::Answer(self.clone()), TIMEOUT).context("cannot talk to the running sync")?;
+        exchange(dir, &Ask::Answer(self.clone()), TIMEOUT).context("cannot talk to the running sync")?;
         Ok(true)
     }
 
@@ -117,53 +106,32 @@ impl Monitor {
         }
         let (Backlog { busy, held, growing }, report) = (backlog(), self.update(|report| report.clone()));
         let queue = self.events.queue();
-        lock(&self.commands.waiters).retain_mut(|(stream, paths)| {
+        lock(&self.commands.waiters).retain(|(channel, paths)| {
             let mut changed = queue.scope.paths().chain(&busy).filter(|path| !growing.has_caught_up(path));
             if !queue.requests.is_empty() || queue.has_new_waiter || changed.any(|path| overlaps(path, paths)) {
-                return is_waiting(stream);
+                return !channel.has_input();
             }
-            let _ = reply(stream, Lag::of_idle(paths, held, &report));
+            let _ = channel.send(&Lag::of_idle(paths, held, &report));
             false
         });
     }
 }
 
-pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
-    let mut line = Vec::new();
-    stream.write_all(&[REQUEST])?;
-    BufReader::new((&stream).take(MAX_MESSAGE_BYTES)).read_until(b'\n', &mut line)?;
-    match serde_json::from_slice(&line)? {
-        Command::Answer(answer) => {
-            answer.enqueue(monitor);
-            reply(&mut stream, None)
+pub(super) fn enqueue(channel: Channel, paths: BTreeSet<RelPath>, monitor: &Monitor) {
+    // One step, so that no round ends with the waiter but without its scan.
+    monitor.events.push(|queue| {
+        for path in &paths {
+            queue.scope.add_tree(path.clone());
+            // The feed may not have reported the command's changes yet.
+            queue.feed.add_change(path.clone());
         }
-        Command::Wait(paths) => {
-            stream.set_nonblocking(true)?;
-            // One step, so that no round ends with the waiter but without its scan.
-            monitor.events.push(|queue| {
-                for path in &paths {
-                    queue.scope.add_tree(path.clone());
-                    // The feed may not have reported the command's changes yet.
-                    queue.feed.add_change(path.clone());
-                }
-                queue.has_new_waiter = true;
-                let mut waiters = lock(&monitor.commands.waiters);
-                waiters.retain_mut(|(stream, _)| is_waiting(stream));
-                waiters.push((stream, paths));
-            });
-            Ok(())
-        }
-    }
+        queue.has_new_waiter = true;
+        let mut waiters = lock(&monitor.commands.waiters);
+        waiters.retain(|(channel, _)| !channel.has_input());
+        waiters.push((channel, paths));
+    });
 }
 
-fn exchange(dir: &Path, command: &Command, timeout: Duration) -> io::Result<Option<Lag>> {
-    let mut stream = send(dir, REQUEST, timeout)?;
-    // The echo.
-    stream.read_exact(&mut [0])?;
-    writeln!(stream, "{}", serde_json::to_string(command)?)?;
-    Ok(serde_json::from_reader(BufReader::new(stream.take(MAX_MESSAGE_BYTES)))?)
-}
-
-fn reply(stream: &mut UnixStream, lag: Option<Lag>) -> io::Result<()> {
-    stream.write_all(&serde_json::to_vec(&lag)?)
+fn exchange(dir: &Path, ask: &Ask, timeout: Duration) -> io::Result<Option<Lag>> {
+    send(dir, ask)?.receive(timeout)
 }

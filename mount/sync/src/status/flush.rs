@@ -2,33 +2,31 @@
 //!
 //! A sync answers only after a full scan that began after the request, and once it has nothing left to do.
 
-use super::{List, Monitor, Report, send};
+use super::{Ask, List, Monitor, Report, send};
 use crate::events::{Verdict, Waiters};
 use crate::model::{Direction, omits_content};
 use crate::safety::held_message;
 use anyhow::{Context, Result, anyhow, bail};
 use kfs_base::mutex::lock;
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::net::UnixStream;
+use kfs_sys::socket::Channel;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub(super) const REQUEST: u8 = b'f';
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const MAX_REPLY_BYTES: u64 = 64 << 10;
 const TIMED_OUT: &str = "timed out; sync keeps running: see `kfs status` with the folder's path, or raise --timeout";
 
 /// Waits until the running sync has made all changes durable. Returns `false` if no sync is running.
 pub fn ask(dir: &Path, deadline: Instant) -> Result<bool> {
     loop {
-        match exchange(dir, deadline) {
-            Ok(reply) if reply.is_empty() => {}
-            Ok(reply) => return parse(&reply).map(|()| true),
+        let left = deadline.checked_duration_since(Instant::now()).context(TIMED_OUT)?;
+        match send(dir, &Ask::Flush).and_then(|channel| channel.receive::<Verdict>(left)) {
+            Ok(verdict) => return verdict.map(|()| true).map_err(|why| anyhow!(why)),
             Err(error) => match error.kind() {
                 ErrorKind::NotFound | ErrorKind::ConnectionRefused => return Ok(false),
                 ErrorKind::WouldBlock | ErrorKind::TimedOut => bail!(TIMED_OUT),
-                ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {}
-                _ => return Err(error).context("cannot talk to its sync"),
+                ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof => {}
+                _ => return Err(error).context("cannot talk to its sync; restart that sync"),
             },
         }
         // The sync has ended or restarted without an answer.
@@ -41,24 +39,11 @@ pub fn verdict(monitor: &Monitor) -> Verdict {
     judge(&lock(&monitor.live).report)
 }
 
-pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
-    stream.set_nonblocking(true)?;
+pub(super) fn enqueue(channel: Channel, monitor: &Monitor) {
     monitor.events.push(|queue| {
-        queue.flushes.add(Waiters(vec![stream]));
+        queue.flushes.add(Waiters(vec![channel]));
         queue.scope.add_everything();
     });
-    Ok(())
-}
-
-fn exchange(dir: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
-    let (left, mut reply) = (deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?, Vec::new());
-    send(dir, REQUEST, left)?.take(MAX_REPLY_BYTES).read_to_end(&mut reply)?;
-    Ok(reply)
-}
-
-fn parse(reply: &[u8]) -> Result<()> {
-    let verdict: Option<Verdict> = serde_json::from_slice(reply).ok();
-    verdict.context("invalid reply from its sync; restart that sync")?.map_err(|why| anyhow!(why))
 }
 
 fn judge(report: &Report) -> Verdict {
@@ -111,12 +96,5 @@ mod tests {
         }
         assert_eq!(judge(&Report { skipped: one(SPECIAL_FILE), ..clean() }), Ok(()));
         assert_eq!(judge(&Report { differences: one(""), direction: Direction::SendOnly, ..clean() }), Ok(()));
-    }
-
-    #[test]
-    fn a_reply_that_is_no_verdict_is_no_success() {
-        let error = parse(&serde_json::to_vec(&Report::default()).unwrap()).unwrap_err();
-        assert!(error.to_string().contains("invalid reply"), "{error}");
-        parse(&serde_json::to_vec(&Verdict::Ok(())).unwrap()).unwrap();
     }
 }

@@ -1,34 +1,25 @@
 //! The daemon's side of the control socket.
 //!
-//! * Each connection has a task, up to [`CONNECTIONS_MAX`]. A connection without a request for [`IDLE_TIMEOUT`] is
-//!   closed.
-//! * Flushes and relayed commands last long, so they have their own limit and cannot lock out `kfs status`.
-//! * The peer must be the daemon's user, root or the socket's account, whatever the socket's mode says.
+//! * The peer must be the daemon's user, root or the socket's account.
 //! * Dropping the server removes the socket. The user's next daemon removes the socket of a killed one.
 
 use std::future::Future;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
-use super::{Hello, MountUser, OTHER_RELEASE, Pending, RELEASE, Reply, Request, RunDir, SOCKETS_MAX, socket_prefix};
+use super::{Hello, MountUser, OTHER_RELEASE, Pending, RELEASE, Reply, Request, RunDir, socket_prefix, sockets};
+use crate::socket::{Channel, IDLE_TIMEOUT, Server};
 
-/// Connections served at once, at most; further ones wait.
-pub const CONNECTIONS_MAX: usize = 16;
-/// Flushes and relayed commands at once; further ones are refused.
-const COMMANDS_MAX: usize = 64;
-/// How long a connection may stay silent, or take to accept a line.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A request is one short line.
-const MAX_REQUEST_BYTES: u64 = 4096;
+/// The account of a root mount sends only short requests.
+const MAX_ACCOUNT_REQUEST_BYTES: usize = 4096;
 
 /// A running drain. Resolves to the amount that could not be sent, or to an error.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
@@ -41,7 +32,7 @@ pub trait Controlled: Send + Sync + 'static {
     /// See [`Hello::is_served`].
     fn is_served(&self) -> bool;
 
-    /// The state for `kfs status`. It runs on a blocking thread, so it may wait.
+    /// The state for `kfs status`. It may block.
     fn status(&self) -> serde_json::Value;
 
     /// Sends all pending changes while the mount keeps serving. Reports the remainder to `progress` with `try_send`, so
@@ -70,16 +61,16 @@ pub trait Controlled: Send + Sync + 'static {
         None
     }
 
-    /// Takes over the connection of a command that uses the mount's login. The default closes it.
-    fn relay(&self, _stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(async {})
+    /// Serves a command that borrows the mount's login. The default hangs up.
+    fn lend(&self, _channel: Channel) -> io::Result<()> {
+        Ok(())
     }
 }
 
 /// A bound socket.
 #[derive(Debug)]
 pub struct ControlServer {
-    listener: StdListener,
+    listener: UnixListener,
     path: PathBuf,
     hello: Hello,
     /// The uid that this socket is for, if that is not the daemon's.
@@ -89,7 +80,7 @@ pub struct ControlServer {
 impl ControlServer {
     /// Binds the socket for this mount in `dir`, and removes the sockets of dead daemons.
     pub fn bind(dir: &RunDir, hello: Hello) -> io::Result<Self> {
-        remove_dead(&dir.path);
+        remove_dead(&dir.path, "sock");
         let name = format!("{}-{}-{}.sock", socket_prefix(hello.mount.mountpoint()), hello.mount.id, hello.pid);
         let path = dir.path.join(name);
         // The name contains this process's pid, so an existing socket is a dead process's.
@@ -97,11 +88,9 @@ impl ControlServer {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let listener = StdListener::bind(&path).map_err(|e| {
+        let listener = bind_private(&path).map_err(|e| {
             io::Error::new(e.kind(), format!("cannot create the control socket {}: {e}", path.display()))
         })?;
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
-        listener.set_nonblocking(true)?;
         Ok(Self { listener, path, hello, account: None })
     }
 
@@ -121,28 +110,15 @@ impl ControlServer {
 
     /// Serves requests until dropped. Needs a tokio runtime with I/O and time.
     pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
-        let listener = UnixListener::from_std(self.listener.try_clone()?)?;
-        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        let commands = Arc::new(Semaphore::new(COMMANDS_MAX));
-        loop {
-            let permit = permits.clone().acquire_owned().await.expect("never closed");
-            let stream = match listener.accept().await {
-                Ok((stream, _)) => stream,
-                Err(e) => {
-                    // The process is probably out of descriptors until some are closed.
-                    tracing::warn!("cannot accept on the control socket: {e}");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                    continue;
-                }
-            };
-            let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
-            let (controlled, account, commands) = (controlled.clone(), self.account, commands.clone());
-            tokio::spawn(async move {
-                if let Err(e) = serve_connection(stream, &hello, account, &controlled, permit, &commands).await {
-                    tracing::debug!("a control connection ended: {e}");
-                }
-            });
-        }
+        let (hello, account, runtime) = (self.hello.clone(), self.account, Handle::current());
+        let uid = account.unwrap_or(rustix::process::geteuid().as_raw());
+        let _server = Server::start(self.listener.try_clone()?, uid, move |channel| {
+            let _context = runtime.enter();
+            channel.send(&Hello { is_served: controlled.is_served(), ..hello.clone() })?;
+            let channel = if account.is_some() { channel.with_limit(MAX_ACCOUNT_REQUEST_BYTES) } else { channel };
+            answer(channel, account.is_some(), controlled.as_ref(), &runtime)
+        })?;
+        std::future::pending().await
     }
 }
 
@@ -152,116 +128,56 @@ impl Drop for ControlServer {
     }
 }
 
-fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
-    let mut line = serde_json::to_vec(value)?;
-    line.push(b'\n');
-    Ok(line)
-}
-
-async fn serve_connection(
-    stream: UnixStream,
-    hello: &[u8],
-    account: Option<u32>,
-    controlled: &Arc<dyn Controlled>,
-    mut permit: OwnedSemaphorePermit,
-    commands: &Arc<Semaphore>,
-) -> io::Result<()> {
-    let peer = stream.peer_cred()?.uid();
-    if peer != 0 && peer != account.unwrap_or(rustix::process::geteuid().as_raw()) {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("permission denied for uid {peer}")));
-    }
-    let mut stream = BufReader::new(stream);
-    send(&mut stream, hello).await?;
+fn answer(channel: Channel, is_account: bool, controlled: &dyn Controlled, runtime: &Handle) -> io::Result<()> {
+    let refuse = |why: &str| channel.send(&Reply::Error(why.to_owned()));
     loop {
-        let mut text = Vec::new();
-        let mut limited = (&mut stream).take(MAX_REQUEST_BYTES);
-        tokio::time::timeout(IDLE_TIMEOUT, limited.read_until(b'\n', &mut text)).await??;
-        if text.is_empty() {
-            return Ok(());
-        }
-        let request = serde_json::from_slice::<Request>(&text);
-        if matches!(request, Ok(Request::Flush { .. } | Request::Relay { .. }))
-            && !Arc::ptr_eq(permit.semaphore(), commands)
-        {
-            let Ok(free) = commands.clone().try_acquire_owned() else {
-                let refusal = format!("{COMMANDS_MAX} commands are using this mount; wait for one to end");
-                let is_flush = matches!(request, Ok(Request::Flush { .. }));
-                let refusal = if is_flush { Reply::Flushed(Err(refusal)) } else { Reply::Error(refusal) };
-                return send_reply(&mut stream, &refusal).await;
-            };
-            permit = free;
-        }
-        match request {
-            Ok(Request::Status) => {
-                let controlled = controlled.clone();
-                let status = move || if account.is_some() { controlled.account_status() } else { controlled.status() };
-                let status = tokio::task::spawn_blocking(status).await?;
-                send_reply(&mut stream, &Reply::Status(status)).await?;
+        let request = match channel.receive(IDLE_TIMEOUT) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => return refuse(OTHER_RELEASE),
+            request => request?,
+        };
+        let reply = match request {
+            Request::Status if is_account => Reply::Status(controlled.account_status()),
+            Request::Status => Reply::Status(controlled.status()),
+            Request::Flush { timeout } => {
+                let flushing = if is_account { controlled.account_flush(timeout) } else { controlled.flush(timeout) };
+                Reply::Flushed(channel.wait_for(runtime, flushing, || {})?)
             }
-            Ok(Request::Flush { timeout }) => {
-                let flushing =
-                    if account.is_some() { controlled.account_flush(timeout) } else { controlled.flush(timeout) };
-                let result = tokio::select! {
-                    result = flushing => result,
-                    _ = stream.fill_buf() => return Ok(()),
+            Request::User => Reply::User(controlled.user()),
+            Request::Borrow { .. } | Request::Drain if is_account => {
+                return refuse("only root may unmount it or use its login");
+            }
+            Request::Borrow { release } if release != RELEASE => return refuse(OTHER_RELEASE),
+            Request::Borrow { .. } => {
+                channel.send(&Reply::Lending)?;
+                return controlled.lend(channel);
+            }
+            Request::Drain => {
+                let (sender, mut progress) = mpsc::channel(16);
+                let mut report = || {
+                    while let Ok(pending) = progress.try_recv() {
+                        // After a failure, the wait ends.
+                        let _ = channel.send(&Reply::Progress(pending));
+                    }
                 };
-                send_reply(&mut stream, &Reply::Flushed(result)).await?;
+                let drained = channel.wait_for(runtime, controlled.drain(sender), &mut report)?;
+                report();
+                drained.map_or_else(Reply::Error, Reply::Drained)
             }
-            Ok(Request::User) => send_reply(&mut stream, &Reply::User(controlled.user())).await?,
-            Ok(Request::Relay { .. } | Request::Drain) if account.is_some() => {
-                let refusal = "only root may unmount it or use its login".to_owned();
-                return send_reply(&mut stream, &Reply::Error(refusal)).await;
-            }
-            Ok(Request::Relay { release }) if release != RELEASE => {
-                return send_reply(&mut stream, &Reply::Error(OTHER_RELEASE.to_owned())).await;
-            }
-            Ok(Request::Relay { .. }) => {
-                send_reply(&mut stream, &Reply::Relaying).await?;
-                controlled.relay(stream.into_inner()).await;
-                return Ok(());
-            }
-            Ok(Request::Drain) => drain(&mut stream, controlled.as_ref()).await?,
-            Err(e) => {
-                send_reply(&mut stream, &Reply::Error(format!("invalid request: {e}"))).await?;
-                return Ok(());
-            }
-        }
+        };
+        channel.send(&reply)?;
     }
 }
 
-async fn drain(stream: &mut BufReader<UnixStream>, controlled: &dyn Controlled) -> io::Result<()> {
-    let (sender, mut progress) = mpsc::channel(16);
-    let mut draining = controlled.drain(sender);
-    loop {
-        tokio::select! {
-            biased;
-            Some(pending) = progress.recv() => send_reply(stream, &Reply::Progress(pending)).await?,
-            done = &mut draining => {
-                return match done {
-                    Ok(left) => send_reply(stream, &Reply::Drained(left)).await,
-                    Err(why) => send_reply(stream, &Reply::Error(why)).await,
-                };
-            }
-        }
-    }
-}
-
-async fn send_reply(stream: &mut BufReader<UnixStream>, reply: &Reply) -> io::Result<()> {
-    send(stream, &line(reply)?).await
-}
-
-async fn send(stream: &mut BufReader<UnixStream>, line: &[u8]) -> io::Result<()> {
-    tokio::time::timeout(IDLE_TIMEOUT, stream.write_all(line)).await??;
-    Ok(())
+pub(super) fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 /// Removes sockets that nobody listens on.
-fn remove_dead(dir: &Path) {
-    let Ok(entries) = std::fs::read_dir(dir) else { return };
-    for path in entries.flatten().take(SOCKETS_MAX).map(|entry| entry.path()) {
-        let is_socket = path.extension().is_some_and(|e| e == "sock");
-        let refused = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
-        if is_socket && StdStream::connect(&path).is_err_and(refused) {
+pub(super) fn remove_dead(dir: &Path, suffix: &str) {
+    for path in sockets(dir, "", suffix) {
+        if UnixStream::connect(&path).is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
             let _ = std::fs::remove_file(&path);
         }
     }
@@ -288,8 +204,8 @@ mod tests {
             Box::pin(async { Ok(Pending::default()) })
         }
 
-        fn relay(&self, _: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-            Box::pin(std::future::pending())
+        fn lend(&self, channel: Channel) -> io::Result<()> {
+            channel.receive_with::<()>(None).map(drop)
         }
     }
 
@@ -302,8 +218,7 @@ mod tests {
         let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
         runtime.spawn(server.serve(Arc::new(Idle)));
         let connect = || connect_responsive([path.clone()].into_iter(), uid).remove(0);
-        let _commands = Vec::from_iter((0..COMMANDS_MAX).map(|_| connect().into_relay().unwrap()));
-        assert!(connect().into_relay().unwrap_err().to_string().contains("wait for one to end"));
+        let _commands = Vec::from_iter((0..100).map(|_| connect().into_loan().unwrap()));
         assert_eq!(connect().status().unwrap(), "for root");
     }
 
@@ -318,10 +233,10 @@ mod tests {
         runtime.spawn(server.serve(Arc::new(Idle)));
         let mut connection = connect_responsive([path.clone()].into_iter(), uid).remove(0);
         assert_eq!(connection.status().unwrap(), "for root");
-        assert!(connection.into_relay().unwrap_err().to_string().contains("kfs-mount --replace"));
+        assert!(connection.into_loan().unwrap_err().to_string().contains("kfs-mount --replace"));
 
         let mut connection = connect_responsive([path].into_iter(), uid).remove(0);
-        connection.send(&serde_json::from_str(r#"{"ask":"relay"}"#).unwrap()).unwrap();
+        connection.channel.send(&serde_json::json!({ "ask": "relay" })).unwrap();
         let reply = connection.read_reply(std::time::Instant::now() + IDLE_TIMEOUT).unwrap();
         assert!(matches!(reply, Reply::Error(said) if said == OTHER_RELEASE));
     }
@@ -340,6 +255,6 @@ mod tests {
         assert!(connection.hello().options.is_empty());
         assert!(connection.status().unwrap().is_null());
         assert!(connection.flush(Duration::ZERO).unwrap().is_err());
-        assert!(matches!(connection.into_relay(), Err(ControlError::Refused { .. })));
+        assert!(matches!(connection.into_loan(), Err(ControlError::Refused { .. })));
     }
 }

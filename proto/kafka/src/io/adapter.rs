@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const TRIM_RETRY_TIME: Duration = Duration::from_secs(5);
 const TRIM_RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// A smaller transfer would end about when extra connections are ready.
-const MIN_PREPARED_BYTES: u64 = 4 << 20;
+pub const MIN_PREPARED_BYTES: u64 = 4 << 20;
 
 /// The Kafka log of one kfs cluster. After a drop it sends queued appends for up to one more second, so callers must
 /// await those that matter.
@@ -68,41 +68,52 @@ impl KafkaLog {
     /// # Errors
     /// The same, but only for the configured addresses. An advertised address fails when it is first used.
     pub fn connect_for_login(settings: KafkaSettings) -> Result<Self, LogError> {
-        let (mut cluster, started) = (Cluster::new(settings), Instant::now());
-        let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
-        let producers = [producer(false, false), producer(false, true), producer(true, false), producer(true, true)];
-        let spares = Spares::default();
-        let id = producers[cluster.producer_index(Topic::Auth)].with_client(|client, last_error| {
+        let (mut log, started) = (KafkaLog::unconnected(settings), Instant::now());
+        let KafkaLog { cluster, producers, spares, .. } = &log;
+        let id = log.producer(Topic::Auth).with_client(|client, last_error| {
             for topic in [Topic::Auth, Topic::Reads] {
                 warm_up::expect_topic(client, cluster.name(topic));
             }
             if cluster.producer_index(Topic::Auth) == cluster.producer_index(Topic::Requests) {
                 warm_up::expect_topic(client, cluster.name(Topic::Requests));
             }
-            spares.open(&cluster, Topic::Auth);
+            spares.open(cluster, Topic::Auth);
             // With TLS or SASL, a client takes longer to connect than the login does, so the session's start now too.
             if cluster.settings.is_secured() {
-                spares.open(&cluster, Topic::Replies);
+                spares.open(cluster, Topic::Replies);
                 if !cluster.settings.is_metadata_only() {
-                    spares.open(&cluster, Topic::Bulk);
+                    spares.open(cluster, Topic::Bulk);
                     producers[cluster.producer_index(Topic::Requests)].warm_up(Topic::Requests, None);
                 }
             }
-            retry_query(&cluster, last_error, cluster.settings.timeout, |attempt_timeout| {
+            retry_query(cluster, last_error, cluster.settings.timeout, |attempt_timeout| {
                 warm_up::cluster_id(client, attempt_timeout)
             })
         })?;
-        cluster.embedded = id.is_some_and(|id| id.starts_with(client::EMBEDDED_ID_PREFIX));
-        if cluster.embedded {
-            // The spare has the fetch settings for a real broker.
-            spares.clear();
+        log.start(id.is_some_and(|id| id.starts_with(client::EMBEDDED_ID_PREFIX)), started.elapsed());
+        Ok(log)
+    }
+
+    /// A client's log that connects on first use. Only [`Log::prepare_read`] may precede [`KafkaLog::start`].
+    pub fn unconnected(settings: KafkaSettings) -> Self {
+        let cluster = Cluster { is_client: true, ..Cluster::new(settings) };
+        let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
+        let producers = [producer(false, false), producer(false, true), producer(true, false), producer(true, true)];
+        KafkaLog { cluster: Arc::new(cluster), producers, spares: Spares::default(), admin: Mutex::default() }
+    }
+
+    /// Tells an unconnected log the kind of broker, and how long a connection takes.
+    pub fn start(&mut self, is_embedded: bool, connect_time: Duration) {
+        let cluster = Arc::get_mut(&mut self.cluster).expect("the log is not in use yet");
+        cluster.embedded = is_embedded;
+        if is_embedded {
+            // The spares have the fetch settings for a real broker.
+            self.spares.clear();
         }
         // A new client's first query needs two such connections, and should not time out on the way.
-        let attempt_timeout = (3 * started.elapsed()).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
+        let attempt_timeout = (3 * connect_time).clamp(MIN_ATTEMPT_TIMEOUT, MAX_ATTEMPT_TIMEOUT);
         cluster.attempt_timeout_ms.store(attempt_timeout.as_millis() as u64, Ordering::Relaxed);
-        let log = KafkaLog { cluster: Arc::new(cluster), producers, spares, admin: Mutex::default() };
-        log.prepare_transfer(Topic::Chunks, log.cluster.settings.upload_bytes());
-        Ok(log)
+        self.prepare_transfer(Topic::Chunks, self.cluster.settings.upload_bytes());
     }
 
     /// Whether this is the embedded broker of `kfs dev` and tests, which drops old records and lacks `LogAppendTime`.

@@ -105,15 +105,20 @@ fn reader(cluster: &Arc<Cluster>, spares: &Spares, starts: &[(Topic, u32, Start)
     let supervisor = Supervisor::new(cluster, profile.is_bulk());
     let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
     let spare = starts.first().and_then(|start| spares.take(start.0, profile, LEADER_QUERY_TIMEOUT));
-    let consumer = match spare.filter(|spare| !cluster.view.is_outdated(spare.context())) {
+    let (consumer, ends) = match spare.filter(|(spare, _)| !cluster.view.is_outdated(spare.context())) {
         Some(spare) => spare,
-        None => Arc::new(open(cluster, profile)?.0),
+        None => (Arc::new(open(cluster, profile)?.0), BTreeMap::new()),
     };
     let last_error = consumer.context().last_error.clone();
     starts.iter().for_each(|start| consumer.context().add_topic(cluster.name(start.0)));
     let deferred = leaderless::find(cluster, &consumer, starts)?;
     let starts = Vec::from_iter(starts.iter().copied().filter(|start| !deferred.contains(&(start.0, start.1))));
-    let next = resolve(cluster, &consumer, &last_error, &starts)?;
+    let next = match starts[..] {
+        [(topic, partition, Start::End)] if let Some(&offset) = ends.get(&partition) => {
+            BTreeMap::from([((topic, partition), Position { offset, last: None, is_verifying: false })])
+        }
+        _ => resolve(cluster, &consumer, &last_error, &starts)?,
+    };
     let reader = Reader {
         cluster: Arc::clone(cluster),
         consumer,
@@ -151,12 +156,13 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     // The size of librdkafka's prefetch queue, which one fetch may exceed.
     let queued_kib = if bulk { "16384" } else { "4096" };
     let fetch_bytes = profile.fetch_bytes();
+    let min_fetch_bytes = profile.min_fetch_bytes().to_string();
     let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
     let client_id = cluster.settings.client_id(bulk);
     let mut defaults = vec![
         ("client.id", client_id.as_str()),
         ("fetch.wait.max.ms", wait_ms.as_str()),
-        ("fetch.min.bytes", "1"),
+        ("fetch.min.bytes", min_fetch_bytes.as_str()),
         ("fetch.queue.backoff.ms", "1"),
         ("fetch.error.backoff.ms", "50"),
         ("fetch.max.bytes", fetch_bytes),

@@ -59,12 +59,12 @@ impl KafkaSettings {
         self.property(BASELINE).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    pub(crate) fn is_metadata_only(&self) -> bool {
+    pub fn is_metadata_only(&self) -> bool {
         self.properties.contains_key(METADATA_ONLY)
     }
 
     /// How much a command will upload right after its login.
-    pub(crate) fn upload_bytes(&self) -> u64 {
+    pub fn upload_bytes(&self) -> u64 {
         self.property(UPLOAD_BYTES).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
@@ -81,6 +81,11 @@ impl KafkaSettings {
         let [own, others] =
             [self, other].map(|settings| settings.properties.iter().filter(|(key, _)| *key != CLIENT_NAME));
         self.brokers == other.brokers && self.prefix == other.prefix && own.eq(others)
+    }
+
+    /// The properties without those in which the programs that share a configuration differ.
+    pub fn configured_properties(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.properties.iter().filter(|(key, _)| ![CLIENT_NAME, METADATA_ONLY, UPLOAD_BYTES].contains(&key.as_str()))
     }
 
     /// Bulk traffic has its own id, so that a quota on it does not delay control traffic.

@@ -26,6 +26,8 @@ pub(crate) struct Cluster {
     pub(crate) names: BTreeMap<Topic, String>,
     /// Whether the cluster id is that of the embedded broker.
     pub(crate) embedded: bool,
+    /// Whether the log belongs to a client, which starts with a login.
+    pub(crate) is_client: bool,
     /// The attempt timeout that sufficed for the last query.
     pub(crate) attempt_timeout_ms: AtomicU64,
     pub(crate) link: Link,
@@ -41,6 +43,7 @@ impl Cluster {
             settings,
             names,
             embedded: false,
+            is_client: false,
             attempt_timeout_ms,
             link: Link::default(),
         }

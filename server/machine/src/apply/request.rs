@@ -70,6 +70,10 @@ impl Machine {
         if frame.header().namespace != session.namespace {
             return Err(Stop::Skip("the session belongs to another namespace"));
         }
+        // An eager client resends its reads after the grace period of a new epoch.
+        if session.is_open_reply_held && Feature::EagerSessions.is_in(txn.ctx.version) {
+            return Err(Stop::Skip("the session is still opening"));
+        }
         let request = self.decode_request(&session.key, frame)?;
         let to = ReplyTo { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
         // A request that cannot be decoded uses up its number too.
@@ -252,7 +256,7 @@ impl Machine {
                 if !txn.results.created_locally.is_empty() {
                     let created = txn.results.created_locally.clone();
                     let granted = self.clients.sessions.grant(txn, to.session, created);
-                    self.clients.delegate(txn, to.session, &granted);
+                    self.clients.delegate(txn, to.session, &granted, &[]);
                 }
                 let shown: Vec<Lease> = txn.results.reads.iter().copied().chain(changes).collect();
                 self.clients.queue.complete(txn, &mut self.clients.sessions, to.session, to.number, result, &shown);

@@ -42,7 +42,7 @@ impl Machine {
         let now = txn.ctx.now;
         self.clients.expire_sessions(txn, before);
         self.clients.locks.expire_dormant(txn, &mut self.clients.open_files);
-        self.clients.sessions.forget_contended(now);
+        self.clients.sessions.forget_contended(now, txn.ctx.version);
         self.clients.bursts.expire_bursts(txn, &mut self.clients.sessions, &self.clients.queue);
         self.accounts.expire_login_failures(now);
         sessions::forget_old_results(txn);

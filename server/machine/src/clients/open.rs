@@ -2,6 +2,7 @@
 
 use super::Clients;
 use crate::effect::{Effect, Peer, Stop};
+use crate::features::Feature;
 use crate::history::writers;
 use crate::limits::limits;
 use crate::rows::{NamespaceRow, Rows, Transaction, namespace_key};
@@ -135,7 +136,9 @@ impl Clients {
         tree::reserve_inode_ranges(txn);
         let root = txn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         txn.results.reads_attr(&root);
-        waits.extend(self.sessions.blocking_notifications(&txn.results.reads, id));
+        if !(open.is_eager && Feature::EagerSessions.is_in(txn.ctx.version)) {
+            waits.extend(self.sessions.blocking_notifications(&txn.results.reads, id));
+        }
         let result = Ok(Outcome::Opened { root, ended, now: txn.ctx.now, limited });
         let reply = Reply::bare(txn.ctx.at, NotificationNo(0), result);
         let session = Session {

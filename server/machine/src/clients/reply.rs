@@ -2,6 +2,7 @@
 
 use super::Clients;
 use crate::command::respond;
+use crate::features::Feature;
 use crate::history;
 use crate::rows::Transaction;
 use crate::sessions::{Acceptance, ReplyTo};
@@ -56,7 +57,13 @@ impl Clients {
         }
         let grants = std::mem::take(&mut txn.results.grants);
         let granted = self.sessions.grant(txn, to.session, grants);
-        let delegated = self.delegate(txn, to.session, &granted);
+        // The reply to a change is held until the other sessions have dropped what it invalidates.
+        let mut freed = Vec::new();
+        if should_cache && Feature::Turns.is_in(txn.ctx.version) {
+            self.sessions.note_turn(txn.ctx.now, to.session, changes.iter().copied());
+            freed.extend(changes.iter().filter(|lease| matches!(lease, Lease::Dir(_))));
+        }
+        let delegated = self.delegate(txn, to.session, &granted, &freed);
         let reply = self.sessions.compose_reply(&txn.ctx, to, result, granted, delegated, should_cache);
         self.sessions.hold_or_send(&mut txn.results, to, reply, payload, waits);
     }
@@ -67,11 +74,11 @@ impl Clients {
     }
 
     /// Upgrades the leases just granted to delegations, where no other session is involved. Returns those that the
-    /// session now holds as delegations.
+    /// session now holds as delegations. Only `freed` leases may have unconfirmed invalidations.
     ///
     /// An inode that the session created locally is always delegated, because its client already works in it. The limit
     /// on leases also bounds delegations: evicting a lease recalls its delegation.
-    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Lease]) -> Vec<Lease> {
+    pub fn delegate(&mut self, txn: &mut Transaction, id: SessionId, leased: &[Lease], freed: &[Lease]) -> Vec<Lease> {
         let delegations = &self.sessions.live()[&id].delegations;
         if !delegations.is_supported || delegations.acceptance != Acceptance::All {
             return Vec::new();
@@ -86,6 +93,7 @@ impl Clients {
                         && !is_exhausted
                         && !self.queue.is_contended(&self.sessions, txn.ctx.now, lease)
                         && self.is_exclusive_to(lease, id)
+                        && (freed.contains(lease) || self.sessions.blocking_notifications([lease], id).is_empty())
                 };
                 if !txn.results.is_created_locally(lease) && !is_free() {
                     continue;
@@ -105,13 +113,10 @@ impl Clients {
         delegated
     }
 
-    /// Whether no other session has a lease, lock, delegation or unconfirmed invalidation for `lease`.
+    /// Whether no other session has a lease, lock or delegation for `lease`.
     fn is_exclusive_to(&self, lease: &Lease, id: SessionId) -> bool {
         let is_leased = self.sessions.holders_of(*lease).any(|holder| holder != id) && !planted(Bug::DelegateShared);
         let is_locked = matches!(lease, Lease::Content(ino) if self.locks.is_locked_by_other(*ino, id));
-        !is_leased
-            && !is_locked
-            && self.sessions.delegated().holder(lease).is_none()
-            && self.sessions.blocking_notifications([lease], id).is_empty()
+        !is_leased && !is_locked && self.sessions.delegated().holder(lease).is_none()
     }
 }

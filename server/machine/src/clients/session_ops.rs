@@ -80,8 +80,10 @@ impl Clients {
             SessionOp::Undelegated => {
                 self.sessions.return_all_delegations(to.session, self.queue.has_queued_replay(to.session))
             }
-            SessionOp::Close => {
-                self.sessions.reply_now(txn, to, Ok(Outcome::Done));
+            SessionOp::Close | SessionOp::Quit => {
+                if *op == SessionOp::Close {
+                    self.sessions.reply_now(txn, to, Ok(Outcome::Done));
+                }
                 if writers::log_out(txn) {
                     self.queue.wake_watchers(txn, &mut self.sessions);
                 }

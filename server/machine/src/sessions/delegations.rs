@@ -19,6 +19,7 @@
 //!   nothing.
 
 use super::{LEASE_MS, Sessions};
+use crate::features::Feature;
 use crate::rows::{Results, Transaction};
 use proto::message::Lease;
 use proto::planted::{Bug, planted};
@@ -29,6 +30,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// After a request has waited for a delegation, it is not granted again for this much log time. Sessions that work in
 /// one directory then share leases instead of passing the delegation back and forth.
 const CONTENDED_MS: u64 = 1_000;
+/// If another session's lease is invalidated this soon after such a wait, the two take turns, and the pause starts again.
+const TURN_MS: u64 = 10_000;
 /// If a read has waited, the pause in delegation lasts up to this much longer, because its retry may take a slow round
 /// trip.
 const RETRY_WINDOW_MS: u64 = 9_000;
@@ -123,8 +126,18 @@ impl Sessions {
         }
     }
 
-    pub fn forget_contended(&mut self, now: LogTime) {
-        self.state.contended.retain(|_, at| now < at.plus_ms(CONTENDED_MS));
+    /// Restarts the pause in delegation for those of a change's leases on which sessions take turns.
+    pub fn note_turn(&mut self, now: LogTime, id: SessionId, changed: impl Iterator<Item = Lease>) {
+        for lease in changed {
+            if self.state.contended.contains_key(&lease) && !self.blocking_notifications([&lease], id).is_empty() {
+                self.state.contended.entry(lease).and_modify(|at| *at = now.max(*at));
+            }
+        }
+    }
+
+    pub fn forget_contended(&mut self, now: LogTime, version: u32) {
+        let memory_ms = if Feature::Turns.is_in(version) { TURN_MS } else { CONTENDED_MS };
+        self.state.contended.retain(|_, at| now < at.plus_ms(memory_ms));
     }
 
     /// The other sessions' delegations that a request has touched and must wait for.

@@ -636,7 +636,7 @@ fn the_oldest_delegations_are_recalled_at_the_limit() {
         super::super::rows::Transaction::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for leases in many.chunks(1000) {
         let granted = world.machine.clients.sessions.grant(&mut txn, a.id, leases.to_vec());
-        assert_eq!(world.machine.clients.delegate(&mut txn, a.id, &granted), leases);
+        assert_eq!(world.machine.clients.delegate(&mut txn, a.id, &granted, &[]), leases);
     }
     let id = a.id;
     let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.held.len();

@@ -268,7 +268,7 @@ impl Description {
             SessionOp::Inodes { count } => Description::new("inodes").with("count", *count),
             SessionOp::Undelegated => Description::new("undelegated"),
             SessionOp::Cancel { number } => Description::new("cancel").with("number", number.0),
-            SessionOp::Close => Description::new("close"),
+            SessionOp::Close | SessionOp::Quit => Description::new("close"),
         }
     }
 

@@ -70,7 +70,7 @@ impl LogBuilder {
             Kind::Open,
             SESSION.0,
             0,
-            &Open { predecessors: Vec::new(), delegable: false },
+            &Open { predecessors: Vec::new(), delegable: false, is_eager: false },
             &sealed,
         )
     }

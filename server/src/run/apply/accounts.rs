@@ -9,7 +9,7 @@ mod user_status;
 use super::Apply;
 use super::history::log_pressure;
 use crate::error::ServerError;
-use crate::services::login::share_login;
+use crate::services::login::{home_logins, share_login};
 use crate::state::partition::Partition;
 use crate::state::query::UserHome;
 use bytes::Bytes;
@@ -137,8 +137,13 @@ impl Apply {
                 let share = Box::new(self.share(caller, *share)?);
                 let machine = &self.partition_of(share.namespace).machine;
                 let view = UserHome { user, log_time: machine.log_time(), volatile: machine.volatile() };
-                let login = share_login(self.own.cluster(), caller, peer, at, &share, view)?;
+                let login = share_login(self.own.cluster(), caller, peer, at, &share, &view)?;
                 Ok(AccountResponse::Ticket { share, login })
+            }
+            AccountRequest::HomeTickets if peer.namespace == caller.home => {
+                let machine = &self.partition_of(caller.home).machine;
+                let view = UserHome { user, log_time: machine.log_time(), volatile: machine.volatile() };
+                home_logins(self.own.cluster(), caller, peer, at, &view).map(AccountResponse::HomeTickets)
             }
             _ => self.credentials(user, Some(caller), request, now),
         }

@@ -31,7 +31,7 @@ pub fn add_reports(
 ) -> Result<(), ServerError> {
     let mut parsed: Option<Vec<Frame>> = None;
     for effect in effects {
-        let Effect::Answer { to, number, request, answer, payload, .. } = effect else { continue };
+        let Effect::Answer { to, number, request, answer, payload, after_checkpoint } = effect else { continue };
         if !matches!(answer.result, Ok(Outcome::Done)) || !payload.is_empty() {
             continue;
         }
@@ -43,7 +43,14 @@ pub fn add_reports(
             traffic.set_version(to.session, version);
         }
         if let Some(query) = Query::decode(&sent) {
-            *payload = report(partition, packs, to.namespace, query, now)?.encode();
+            let is_due = query.checkpoint.is_some_and(|offset| offset >= partition.checkpointed_offset());
+            // Behind a running checkpoint, the client could take a long wait for an outage.
+            let waits = query.waits && is_due && query.chunks.is_empty() && !partition.store.is_frozen();
+            let mut report = report(partition, packs, to.namespace, query, now)?;
+            if waits && !report.is_full {
+                (*after_checkpoint, report.checkpointed) = (Some(answer.at), answer.at.offset);
+            }
+            *payload = report.encode();
         }
     }
     Ok(())

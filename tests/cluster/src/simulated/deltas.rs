@@ -5,7 +5,6 @@ use super::link::{Gate, Link};
 use super::trace::sleep_ms;
 use super::users::User;
 use anyhow::Result;
-use kfs_engines::remote::session::ShareCall;
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::delta::Index;
@@ -143,7 +142,7 @@ pub async fn overwrite(tree: &Tree, delay_ms: i64, plain: Vec<u8>) -> Result<()>
     let attr = tree.resolve(OsStr::new(FILE)).await?;
     sleep_ms(delay_ms).await;
     // The inode may have been replaced by now.
-    let _ = tree.session.sharing(ShareCall::Write { ino: attr.ino, offset: attr.size / 2, plain: plain.into() }).await;
+    let _ = tree.session.write(attr.ino, attr.size / 2, plain.into()).await;
     Ok(())
 }
 

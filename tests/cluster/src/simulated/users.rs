@@ -3,7 +3,6 @@
 use super::cluster::user_name;
 use anyhow::Result;
 use indicatif::ProgressBar;
-use kfs_engines::remote::session::Session;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::Silent;
 use kfs_engines::shares::members::{self, Grant};
@@ -65,8 +64,7 @@ pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
 }
 
 pub fn uploader(tree: &Tree) -> Uploader {
-    let Session::Direct(client) = &tree.session else { unreachable!("there is no mount") };
-    Uploader::tagged(client.clone(), "000000000000-")
+    Uploader::tagged(tree.session.client().clone(), "000000000000-")
 }
 
 pub fn grant_to_bob(state_dir: &Path) -> Grant {

@@ -1,4 +1,4 @@
-//! Lets the sessions of shares use their home client's Kafka consumers.
+//! Lets the sessions of shares, and those that other processes have borrowed, use a home client's Kafka consumers.
 //!
 //! A share's ticket names the partitions that the home session reads. If a later home session reads others, the
 //! share's session starts its own consumers.
@@ -7,7 +7,7 @@ use super::{Inbox, bulk, reopen_consumer, replies};
 use crate::auth::Link;
 use kfs_base::mutex::lock;
 use proto::SessionId;
-use proto::frame::{HEADER_BYTES, Header};
+use proto::frame::session_of;
 use proto::log::{Record, Topic};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -15,10 +15,14 @@ use tokio::sync::watch;
 
 type Destination = (Weak<Inbox>, Arc<Link>);
 
+/// Takes the replies for another process. It must not block.
+pub type Tap = Arc<dyn Fn(Record) + Send + Sync>;
+
 /// A home client's table of share sessions.
 #[derive(Default)]
 pub(super) struct Routes {
     sessions: Mutex<BTreeMap<SessionId, Destination>>,
+    taps: Mutex<BTreeMap<SessionId, Tap>>,
     /// The partitions of `replies` and `bulk` that the home client reads.
     partitions: watch::Sender<Option<(u32, u32)>>,
 }
@@ -30,9 +34,24 @@ impl Routes {
 
     /// The share session that a record is for.
     pub fn find(&self, record: &Record) -> Option<(Arc<Inbox>, Arc<Link>)> {
-        let header = Header::decode(record.value.first_chunk::<HEADER_BYTES>()?).ok()?;
-        let (inbox, link) = lock(&self.sessions).get(&SessionId(header.sender))?.clone();
+        let (inbox, link) = lock(&self.sessions).get(&session_of(&record.value)?)?.clone();
         Some((inbox.upgrade()?, link))
+    }
+
+    pub fn replies_partition(&self) -> Option<u32> {
+        self.partitions.borrow().map(|(replies, _)| replies)
+    }
+
+    pub fn set_tap(&self, session: SessionId, tap: Option<Tap>) {
+        let mut taps = lock(&self.taps);
+        match tap {
+            Some(tap) => taps.insert(session, tap),
+            None => taps.remove(&session),
+        };
+    }
+
+    pub fn tap(&self, record: &Record) -> Option<Tap> {
+        lock(&self.taps).get(&session_of(&record.value)?).cloned()
     }
 }
 

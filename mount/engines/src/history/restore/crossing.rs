@@ -9,7 +9,6 @@ use super::{Batch, Entry, Mode, Target};
 use crate::remote::session::SessionError;
 use crate::remote::{self, Destination, MOVE_XATTR_PREFIX, Move, RemoteError};
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kfs_base::escape::shown;
 use proto::chunk::ValuePurpose;
 use proto::message::{FileKind, Op, Refusal, Upload, XattrHow};
@@ -89,7 +88,7 @@ fn note_for(dir: Ino, name: &Name, copy: Option<Ino>) -> String {
 }
 
 async fn note(dir: &remote::Entry, name: &str) -> Result<()> {
-    let value = dir.tree.session.encrypt(ValuePurpose::Xattr, Bytes::new()).await?;
+    let value = dir.tree.session.encrypt(ValuePurpose::Xattr, b"");
     change_note(dir, Upload::SetXattr { ino: dir.attr.ino, name: name.as_bytes().into(), value, how: XattrHow::Set })
         .await
 }

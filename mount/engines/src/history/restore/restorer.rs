@@ -201,8 +201,7 @@ impl<'a> Restorer<'a> {
             FileKind::Symlink => {
                 // The share has another key than a source from before sharing.
                 let target = old.tree.readlink(ino).await?;
-                let encrypted = self.live.session.encrypt(ValuePurpose::SymlinkTarget, target).await;
-                Some(encrypted.map_err(RemoteError::call(&old.path))?)
+                Some(self.live.session.encrypt(ValuePurpose::SymlinkTarget, &target))
             }
             _ => None,
         };

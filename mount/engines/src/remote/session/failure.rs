@@ -3,17 +3,16 @@
 use kfs_client::{AccountError, CallError, ConnectError};
 use proto::log::LogError;
 use proto::message::{AccountRefusal, Refusal};
-use serde::{Deserialize, Serialize};
 
 /// A call's failure.
-#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
     pub(super) message: String,
     pub cause: Cause,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug)]
 pub enum Cause {
     /// A later attempt may succeed.
     Transient,
@@ -60,7 +59,7 @@ impl Cause {
                 Cause::LoginRefused
             }
             ConnectError::OldServers { .. } | ConnectError::OldClient => Cause::Incompatible,
-            ConnectError::NoServer { .. } => Cause::Transient,
+            ConnectError::NoServer { .. } | ConnectError::Lender { .. } => Cause::Transient,
             ConnectError::Log(error) => Cause::of_log(error),
             _ => Cause::Other,
         }
@@ -73,19 +72,5 @@ impl Cause {
             LogError::TooLarge { .. } => Cause::Other,
             _ => Cause::Transient,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Cause;
-    use crate::remote::session::SessionError;
-
-    #[test]
-    fn a_relayed_failure_keeps_its_message_and_cause() {
-        let sent = rmp_serde::to_vec_named(&SessionError::caused(Cause::Transient, "why")).unwrap();
-        let SessionError::Failed(failure) = proto::msgpack::decode(&sent).unwrap() else { panic!("not a failure") };
-        assert_eq!(failure.to_string(), "why");
-        assert!(matches!(failure.cause, Cause::Transient));
     }
 }

@@ -1,7 +1,7 @@
 //! Reads and copies the content and the attributes of files in the remote tree.
 
 use super::{ExtentPage, Tree};
-use crate::remote::session::{Session, SessionError, ShareCall};
+use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, files_in_flight};
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -85,7 +85,7 @@ impl Tree {
             let read = reader.read(&extent);
             async move {
                 let _permit = OptionFuture::from(budget.map(|budget| budget.acquire_many(extent.len))).await;
-                to.sharing(ShareCall::Write { ino, offset: extent.offset, plain: read.await? }).await?;
+                to.write(ino, extent.offset, read.await?).await?;
                 progress.inc(extent.len.into());
                 Ok(())
             }
@@ -113,8 +113,8 @@ impl Tree {
         let mut changes = Vec::from_iter(surplus.map(|name| Upload::RemoveXattr { ino, name: name.clone() }));
         for (name, mut value) in wanted.into_iter().filter(|(name, value)| present.get(name) != Some(value)) {
             if is_foreign {
-                let plain = self.session.decrypt_xattr(value).await.map_err(RemoteError::call(path))?;
-                value = to.session.encrypt(ValuePurpose::Xattr, plain).await.map_err(RemoteError::call(path))?;
+                let plain = self.session.decrypt_xattr(value).map_err(RemoteError::call(path))?;
+                value = to.session.encrypt(ValuePurpose::Xattr, &plain);
             }
             changes.push(Upload::SetXattr { ino, name, value, how: XattrHow::Set });
         }

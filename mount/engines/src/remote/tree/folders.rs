@@ -41,7 +41,7 @@ impl Tree {
 
     /// Describes a link whose creation makes it the share's folder, if the share has none.
     pub async fn new_folder(&self, share: &ShareInfo) -> Result<NewInode, SessionError> {
-        let target = Some(self.session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?);
+        let target = Some(self.session.encrypt(ValuePurpose::SymlinkTarget, &link_target(share)));
         Ok(NewInode { rdev: share.namespace.0, target, ..new_inode(FileKind::Symlink, Folder::LINK_MODE) })
     }
 

@@ -35,8 +35,7 @@ impl Tree {
     }
 
     async fn quota_advice(&self) -> Option<String> {
-        let Session::Direct(home) = &self.session else { return None };
-        let mut sessions = BTreeMap::from([(home.account().own_key().name.to_string(), self.session.clone())]);
+        let mut sessions = BTreeMap::from([(self.session.own_key().name.to_string(), self.session.clone())]);
         let mut parts = Vec::new();
         for (share, session) in self.opened_shares().await?.into_iter().filter(|(share, _)| !is_read_only(share)) {
             let (path, owner) = (path_of(&share), share.current_owner());
@@ -81,7 +80,7 @@ fn is_read_only(share: &ShareInfo) -> bool {
 
 /// "FREE of LIMIT" for each resource that has a quota.
 async fn free_quota(session: &Session) -> Option<String> {
-    let Session::Direct(client) = session else { return None };
+    let client = session.client();
     // Reservations count as used.
     client.quota().free_unused();
     let Statfs { bytes_total, bytes_used, inodes_total, inodes_used } =

@@ -127,7 +127,7 @@ impl Tree {
     async fn list_shares(&self) -> Result<Option<Arc<[ShareInfo]>>, SessionError> {
         self.shares.has_started.store(true, Ordering::Relaxed);
         let home = Tree::live(self.session.clone(), Ino::root(self.root.namespace()));
-        let changes = self.session.client().map(|client| client.account().share_changes());
+        let changes = Some(self.session.client().account().share_changes());
         let all = Box::pin(home.shares()).await?;
         let has_any = !all.is_empty();
         let visible: Arc<[ShareInfo]> = all.into_iter().filter(is_visible).collect();
@@ -239,12 +239,10 @@ impl Tree {
         Ok(Tree { depth, ..Tree::live(session, Ino::root(share)) })
     }
 
-    /// Logs out, so that others need not wait for the sessions to expire. A mount ends a relayed session itself.
+    /// Logs out, so that others need not wait for the sessions to expire.
     pub async fn close(&self) {
         self.close_shares().await;
-        if let Session::Direct(client) = &self.session {
-            client.clone().close().await;
-        }
+        self.session.clone().close().await;
     }
 
     pub async fn close_shares(&self) {

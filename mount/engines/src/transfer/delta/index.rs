@@ -7,7 +7,6 @@ use super::signature::{Chunking, Signature};
 use crate::remote::session::Session;
 use crate::transfer::extents::ExtentId;
 use anyhow::Result;
-use bytes::Bytes;
 use proto::chunk::{SealedValue, ValuePurpose};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -60,7 +59,7 @@ impl Index {
         let (body, stored_mac) = bytes.split_last_chunk::<32>()?;
         let entry_bytes = u32::from_le_bytes(*body.last_chunk()?) as usize;
         let Trailer { key, average_bytes, layout } = proto::msgpack::decode(body.get(entry_bytes..)?).ok()?;
-        let key = session.decrypt_xattr(key).await.ok()?[..].try_into().ok()?;
+        let key = session.decrypt_xattr(key).ok()?[..].try_into().ok()?;
         if mac(&key, ids, body) != *stored_mac {
             return None;
         }
@@ -84,7 +83,7 @@ impl Index {
         let ids = layout.ids();
         let Some((dir, path)) = self.dir.as_ref().zip(self.path(&ids)) else { return Ok(()) };
         let Signature { chunking: Chunking { key, average_bytes }, entries: mut bytes } = signature;
-        let sealed_key = session.encrypt(ValuePurpose::Xattr, Bytes::copy_from_slice(&key)).await?;
+        let sealed_key = session.encrypt(ValuePurpose::Xattr, &key);
         let entry_bytes = bytes.len() as u32;
         rmp_serde::encode::write(&mut bytes, &Trailer { key: sealed_key, average_bytes, layout })?;
         bytes.extend(entry_bytes.to_le_bytes());

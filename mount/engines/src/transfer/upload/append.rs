@@ -13,7 +13,7 @@ use kfs_client::Request;
 use kfs_client::content::inline_piece;
 use kfs_client::reply::Extents;
 use proto::Ino;
-use proto::message::{Attr, FallocateHow, FileKind, Op, Piece, Refusal, Upload, View, WriteAt};
+use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Piece, Refusal, Upload, View, WriteAt};
 
 /// Leaves one piece of a write for a final zero.
 const MAX_PART_EXTENTS: u32 = Upload::MAX_PIECES as u32 - 1;
@@ -26,13 +26,26 @@ impl Target {
 }
 
 impl Uploader {
-    /// Appends what was sent to [`Target::for_append`], or publishes it if the file is missing.
+    /// Appends what was sent to [`Target::for_append`], or publishes it if the file is missing. A small upload goes to the
+    /// file that `target` expects, while that has a name.
     pub async fn append(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
+        if let (Uploaded::Buffered(plain), Overwrite::Only(Expected::Inode { ino, .. })) = (&uploaded, target.overwrite)
+        {
+            match self.append_small(plain, ino).await {
+                Err(error)
+                    if matches!(
+                        error.downcast_ref(),
+                        Some(SessionError::Refused(Refusal::Conflict | Refusal::Stale))
+                    ) => {}
+                appended => return appended,
+            }
+        }
         let Some(old) = self.lookup(target.dir, target.name.clone()).await? else {
             return self.publish(uploaded, &Target { overwrite: Overwrite::Never, ..target.clone() }).await;
         };
         match uploaded {
-            Uploaded::Buffered(plain) => self.append_small(&plain, old).await,
+            Uploaded::Buffered(_) if old.kind != FileKind::File => Err(SessionError::Refused(Refusal::Conflict).into()),
+            Uploaded::Buffered(plain) => self.append_small(&plain, old.ino).await,
             Uploaded::Stored(tail) => {
                 let appended = self.append_file(&tail, &old).await;
                 tail.temporary.discard().await;
@@ -41,13 +54,12 @@ impl Uploader {
         }
     }
 
-    async fn append_small(&self, plain: &[u8], old: Attr) -> Result<Attr> {
-        ensure!(old.kind == FileKind::File, SessionError::Refused(Refusal::Conflict));
+    async fn append_small(&self, plain: &[u8], ino: Ino) -> Result<Attr> {
         if plain.is_empty() {
-            return Ok(old);
+            return self.write_at_end(ino, Vec::new(), Bytes::new()).await;
         }
         let content = self.client.content().encrypt_now(plain)?;
-        self.write_at_end(old.ino, vec![inline_piece(&content, 0, plain.len() as u32, 0)], content.sealed).await
+        self.write_at_end(ino, vec![inline_piece(&content, 0, plain.len() as u32, 0)], content.sealed).await
     }
 
     async fn append_file(&self, tail: &TemporaryFile, old: &Attr) -> Result<Attr> {

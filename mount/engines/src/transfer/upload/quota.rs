@@ -13,7 +13,7 @@ use proto::message::{Refusal, Resource, SessionOp, View};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -30,6 +30,8 @@ pub struct QuotaCheck {
     /// The bytes that running uploads have yet to write.
     claimed: AtomicU64,
     last: Mutex<Option<Measurement>>,
+    /// Set once the server has refused a small file. Until then, such files are sent without a measurement.
+    pub is_tight: AtomicBool,
 }
 
 /// One upload's part of [`QuotaCheck::claimed`].
@@ -72,7 +74,7 @@ impl QuotaCheck {
         }
     }
 
-    /// Checks a file that takes one request. It does not wait for running uploads.
+    /// Checks a file without waiting for running uploads.
     pub async fn check_small(&self, requests: &Requests, bytes: u64) -> Result<(), SessionError> {
         if requests.client.quota().is_limited(Resource::Bytes)
             && let Err(Measurement { free_bytes, refusal: Some(refusal), .. }) = self.try_claim(requests, bytes).await?

@@ -98,7 +98,7 @@ async fn deleted_by_restore(files: BTreeSet<Ino>, remote: &Namespaces) -> Result
 async fn read(home: &Tree) -> Result<Ranges> {
     let all: Xattrs = home.ask("/".as_ref(), Op::View(View::Xattrs { ino: home.root })).await?;
     let Some((_, value)) = all.into_iter().find(|(name, _)| name.as_slice() == XATTR) else { return Ok(Ranges::new()) };
-    Ok(proto::msgpack::decode(&home.session.decrypt_xattr(value).await.unwrap_or_default()).unwrap_or_default())
+    Ok(proto::msgpack::decode(&home.session.decrypt_xattr(value).unwrap_or_default()).unwrap_or_default())
 }
 
 async fn write(home: &Tree, inodes: &BTreeSet<u64>) -> Result<()> {
@@ -106,7 +106,7 @@ async fn write(home: &Tree, inodes: &BTreeSet<u64>) -> Result<()> {
     let runs = sorted.chunk_by(|one, next| one + 1 == *next).map(|run| (run[0], run[run.len() - 1])).take(MAX_RANGES);
     let earlier = read(home).await?.into_iter().filter(|(first, _)| !inodes.contains(first)).take(MAX_EARLIER_RANGES);
     let plain = rmp_serde::to_vec(&Ranges::from_iter(runs.chain(earlier)))?;
-    let value = home.session.encrypt(ValuePurpose::Xattr, plain.into()).await?;
+    let value = home.session.encrypt(ValuePurpose::Xattr, &plain);
     let change = Upload::SetXattr { ino: home.root, name: XATTR.to_vec(), value, how: XattrHow::Set };
     Ok(home.call("/".as_ref(), Op::Upload(change)).await.map(drop)?)
 }

@@ -1,6 +1,6 @@
 //! Chooses a consumer's timeouts and fetch size by what it reads, and by the speed of its link.
 
-use crate::connection::FetchSize;
+use crate::connection::{FetchSize, LOGIN_FETCH_BYTES};
 use crate::sockets::client;
 use crate::view::cluster::Cluster;
 use proto::log::{Start, Topic};
@@ -25,6 +25,8 @@ enum Kind {
     Bulk,
     /// For `replies`, which every idle client reads. A record still ends the wait at once.
     LongPoll,
+    /// For a client's consumer of `auth`.
+    Login,
 }
 
 impl Profile {
@@ -33,6 +35,7 @@ impl Profile {
         let may_wait = !cluster.embedded && !cluster.settings.properties.contains_key("socket.timeout.ms");
         let kind = match starts {
             [(Topic::Replies, ..)] if may_wait => Kind::LongPoll,
+            [(Topic::Auth, ..)] if cluster.is_client => Kind::Login,
             _ if starts.iter().any(|(topic, ..)| topic.is_bulk()) => Kind::Bulk,
             _ => Kind::Control,
         };
@@ -51,6 +54,10 @@ impl Profile {
         }
     }
 
+    pub fn min_fetch_bytes(self) -> usize {
+        if self.kind == Kind::Login { LOGIN_FETCH_BYTES } else { 1 }
+    }
+
     pub fn is_bulk(self) -> bool {
         self.kind == Kind::Bulk
     }
@@ -67,7 +74,7 @@ impl Profile {
     pub fn socket_timeout_ms(self) -> Option<&'static str> {
         match self.kind {
             _ if self.fetch_size == FetchSize::Small => Some(SMALL_FETCH_TIMEOUT_MS),
-            Kind::Control => None,
+            Kind::Control | Kind::Login => None,
             Kind::Bulk => Some(client::BULK_TIMEOUT_MS),
             // librdkafka adds the fetch's wait. With the same sum, it detects a silent broker as soon.
             Kind::LongPoll => Some("8000"),

@@ -15,6 +15,7 @@ impl Description {
             AccountRequest::Shares { after } => Description::new("shares").with("after", after.0),
             AccountRequest::ShareRoots => Description::new("share-roots"),
             AccountRequest::Share { share } => Description::new("share").with("share", share.0),
+            AccountRequest::HomeTickets => Description::new("home-tickets"),
             AccountRequest::Ticket { share } => Description::new("share-ticket").with("share", share.0),
             AccountRequest::LeaveShare { share, .. } => Description::new("leave-share").with("share", share.0),
             AccountRequest::CreateShare { name, .. } => Description::new("create-share").with("name", name),
