@@ -12,7 +12,6 @@ use kfs_config::Config;
 use kfs_engines::remote::session::{Cause, SessionError};
 use kfs_engines::remote::{Remote, Tree, check_length};
 use kfs_engines::transfer::Uploaders;
-use kfs_library::{ErrorKind, engine_kind};
 use kfs_sys::signals::Signals;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -178,11 +177,6 @@ pub fn with_connection<C>(
     });
     // Do not wait for tasks: `kfs shell` may still be blocked on stdin.
     runtime.shutdown_background();
-    // A command's first request times out if Kafka refuses it or withholds the reply.
-    let done = done.map_err(|error| match kfs_client::kafka::last_refusal() {
-        Some(refusal) if engine_kind(&error) == ErrorKind::Unavailable => refusal.into(),
-        _ => error,
-    });
     // Print Kafka's faults, because a timeout error does not say why the server was silent.
     if let Err(error) = &done
         && !format!("{error:#}").contains("Kafka is degraded")

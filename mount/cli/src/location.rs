@@ -257,7 +257,7 @@ impl Location {
 
 /// [`Location::connect`] for commands that take only remote paths.
 pub fn log_in_with(config: &Config) -> Result<impl Future<Output = Result<Remote>> + use<>> {
-    let start = lending::borrow_or_connect(Login::from_config(config)?, true)?;
+    let start = lending::borrow_or_connect(Login::from_config(config)?)?;
     Ok(async { Ok(Remote::connect(start).await?) })
 }
 

@@ -123,15 +123,7 @@ impl Connection {
                 return Ok(None);
             }
             let remaining = timeout.saturating_sub(started.elapsed()).max(Duration::from_secs(1));
-            let opened = tokio::select! {
-                biased;
-                opened = tokio::time::timeout(remaining, first_open) => opened,
-                // A borrowed ticket may predate a revocation.
-                () = this.context.login_refused() => {
-                    return Err(ConnectError::WrongLogin { user: this.context.config.user.clone() });
-                }
-            };
-            let Ok(Ok((ended, limited))) = opened else {
+            let Ok(Ok((ended, limited))) = tokio::time::timeout(remaining, first_open).await else {
                 return Err(ConnectError::NoServer {
                     brokers: this.context.config.brokers.clone(),
                     prefix: this.context.config.prefix.clone(),

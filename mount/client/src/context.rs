@@ -80,10 +80,6 @@ impl ClientContext {
         *self.login_refused.borrow()
     }
 
-    pub async fn login_refused(&self) {
-        drop(self.login_refused.subscribe().wait_for(|is_refused| *is_refused).await);
-    }
-
     pub fn set_login_refused(&self, is_refused: bool) {
         self.login_refused.send_replace(is_refused);
     }

@@ -29,10 +29,6 @@ pub fn root_cause(error: ConnectError) -> ConnectError {
     }
 }
 
-pub fn last_refusal() -> Option<ConnectError> {
-    incidents::last_refusal().map(|(refusal, _)| refusal.into())
-}
-
 /// The descriptions of the partitions that this process has found unavailable.
 pub fn blocking_faults() -> Vec<String> {
     faults::summarize(faults::current().iter().filter(|fault| fault.is_blocking()))

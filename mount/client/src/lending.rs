@@ -79,12 +79,12 @@ enum Event {
 }
 
 /// [`Login::connect`] through a host of the same login. Starts a helper if there is no host, and else connects itself.
-pub fn borrow_or_connect(login: Login, is_eager: bool) -> anyhow::Result<Start> {
+pub fn borrow_or_connect(login: Login) -> anyhow::Result<Start> {
     let (config, loan) = match find_host(&login)? {
         Some((guest, loan)) => (login.with_log(Arc::new(guest)), Some(Loan { state: None, ..loan })),
         None => (login.connect()?, None),
     };
-    Ok(Start { config, loan, is_eager })
+    Ok(Start { config, loan, is_eager: true })
 }
 
 /// Borrows the login of the mount or sync that `connect` reaches, for a command without a credential of its own. The

@@ -57,11 +57,11 @@ impl Connection {
     pub fn open(access: &Access, handles: Handles) -> Result<Connection> {
         let login = read_login(access).map_err(|error| Error::new(ErrorKind::Config, error))?;
         let login = Login { hard: false, ..login };
-        let start = borrow_or_connect(login.clone(), false);
+        let start = borrow_or_connect(login.clone());
         super::exit::register_handler();
         let start = start.map_err(Error::from_engine)?;
         let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("kfs").enable_all().build()?;
-        Ok(Connection {
+        let connection = Connection {
             home: runtime.block_on(Box::pin(Remote::connect(start))).map_err(Error::from_engine)?,
             login,
             uploaders: match handles {
@@ -73,14 +73,19 @@ impl Connection {
             closing: watch::Sender::new(()),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
-        })
+        };
+        // A session opens with its first request. Python connects only for a call, which checks the login as well.
+        if let Handles::Many = handles {
+            connection.check_login().map_err(Error::from_engine)?;
+        }
+        Ok(connection)
     }
 
     /// Runs `work` on the caller's thread, and adds `path` to errors that have no path.
     pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<T>) -> Result<T> {
         self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::from_engine_at(path, error) {
             // A share has its own session. If the home's login still works, only the access to that share has ended.
-            error if error.kind() == ErrorKind::LoginRefused && self.is_logged_in() => {
+            error if error.kind() == ErrorKind::LoginRefused && self.check_login().is_ok() => {
                 Error::at(path, ErrorKind::PermissionDenied, "you no longer have access to this share; ask its owner")
             }
             error => error,
@@ -100,7 +105,7 @@ impl Connection {
     /// Opens another session, which the caller closes.
     pub async fn log_in(&self) -> anyhow::Result<Remote> {
         let login = self.login.clone();
-        Ok(Remote::connect(tokio::task::spawn_blocking(|| borrow_or_connect(login, false)).await??).await?)
+        Ok(Remote::connect(tokio::task::spawn_blocking(|| borrow_or_connect(login)).await??).await?)
     }
 
     pub fn close(&self) -> Result<()> {
@@ -109,8 +114,8 @@ impl Connection {
         namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(LossMark::LOGIN))
     }
 
-    fn is_logged_in(&self) -> bool {
-        self.handle.block_on(Box::pin(self.home.session.request(Op::View(View::Statfs), None))).is_ok()
+    fn check_login(&self) -> Result<(), SessionError> {
+        self.handle.block_on(Box::pin(self.home.session.request(Op::View(View::Statfs), None))).map(drop)
     }
 
     /// Logs out on another thread, because the handle may be dropped in an async task, which must not call `block_on`.

@@ -87,7 +87,7 @@ pub async fn connect(login: Login, monitor: &Monitor, retries: bool) -> Result<R
     loop {
         let login = login.clone();
         // A sync that keeps running is a host itself.
-        let start = move || if login.hard { Ok(login.connect()?.into()) } else { borrow_or_connect(login, true) };
+        let start = move || if login.hard { Ok(login.connect()?.into()) } else { borrow_or_connect(login) };
         let attempt = async { anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?) };
         let error = match attempt.await {
             Ok(remote) => return Ok(remote),

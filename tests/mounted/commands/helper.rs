@@ -64,7 +64,7 @@ fn logout_revocation_and_a_new_configuration_take_effect_at_once() {
     script(
         r#"
         kfs mkdir /dir; first=$(helpers)
-        { cat "$KFS_CONFIG"; printf '\n[kafka]\n"socket.keepalive.enable" = "true"\n'; } >changed.toml
+        sed '/^\[kafka\]/a "socket.keepalive.enable" = "true"' "$KFS_CONFIG" >changed.toml
         kfs ls / --config changed.toml; test "$(helpers | wc -l)" = 2
         fails '' kfs ls / --prefix other --timeout 1s
 

@@ -75,7 +75,7 @@ async fn scope_name(tree: &Tree, path: &OsStr) -> anyhow::Result<String> {
     }
     // A share's local copy remains after access has ended. A command run there must not fall back to the user's home.
     ensure!(
-        tree.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Dir),
+        tree.names(path)?.is_empty() || tree.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Dir),
         "the remote directory {} does not exist or is no longer shared with you; run this command in another directory",
         shown(path)
     );

@@ -12,6 +12,7 @@ use crate::journal::Terms;
 use crate::retention::PROVISIONAL;
 use crate::types::{CallError, Reply, RequestOptions, UsedDelegations, WaitLimit};
 use bytes::Bytes;
+use kfs_kafka::sockets::incidents;
 use proto::Time;
 use proto::log::Topic;
 use proto::message::{Extension, FeedRequest, Op, SessionOp};
@@ -48,7 +49,16 @@ impl Session {
     pub async fn wait_for(&self, mut submitted: Submitted, wait_limit: &WaitLimit) -> Result<Reply, CallError> {
         self.caller_waits();
         let waited = wait_limit.wait_while(&mut submitted, self.progress()).await;
-        waited.inspect_err(|_| self.withdraw(&submitted))?
+        waited.inspect_err(|_| self.withdraw(&submitted)).map_err(|error| self.root_cause(error))?
+    }
+
+    /// An eager session does not open if Kafka refuses its records or withholds their replies.
+    fn root_cause(&self, error: CallError) -> CallError {
+        let has_opened = self.context.counters.sessions.load(Ordering::Relaxed) > 0;
+        match (error, incidents::last_refusal()) {
+            (CallError::TimedOut { .. }, Some((refusal, _))) if !has_opened => CallError::Log(refusal),
+            (error, _) => error,
+        }
     }
 
     /// Keeps a change from taking effect, unless Kafka has it. `submitted` then resolves to its fate.

@@ -18,13 +18,16 @@ const SHARES_IN_FLIGHT: usize = 8;
 /// Creates a snapshot and waits until it is durable. A share that fails does not prevent the rest of the snapshot.
 pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn Reporter) -> Result<Mark> {
     let session = &tree.session;
-    // Check here: the server accepts a duplicate name for the same mark, because requests can be resent.
-    ensure!(!exists(session, name).await?, "snapshot {name} already exists; delete it or choose another name");
-    refuse_older_parts(tree, name).await?;
-    let mark = match at {
-        Some(at) => at.resolve(session).await?,
-        None => session.mark_now().await?,
+    let mark = async {
+        match at {
+            Some(at) => at.resolve(session).await,
+            None => Ok(session.mark_now().await?),
+        }
     };
+    let (is_taken, has_no_parts, mark) = tokio::join!(exists(session, name), refuse_older_parts(tree, name), mark);
+    // Check here: the server accepts a duplicate name for the same mark, because requests can be resent.
+    ensure!(!is_taken?, "snapshot {name} already exists; delete it or choose another name");
+    let mark = has_no_parts.and(mark)?;
     let create_part = async |share: &ShareInfo, session: &Session, part: &str| {
         ensure!(
             is_creator(tree, share) || !exists(session, part).await?,

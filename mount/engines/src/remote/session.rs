@@ -164,13 +164,16 @@ impl Session {
     }
 }
 
-/// Whether walks and transfers send many such requests at once, which should then share records.
+/// Whether commands send such requests beside others, which should then share records.
 fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     match extension {
         Some(
             Extension::At { .. }
             | Extension::Path(_)
-            | Extension::History(HistoryRequest::Former { .. } | HistoryRequest::Successors { .. }),
+            | Extension::Barrier
+            | Extension::History(
+                HistoryRequest::Former { .. } | HistoryRequest::Successors { .. } | HistoryRequest::Resolve(_),
+            ),
         ) => true,
         _ => *op != Extension::CARRIER && matches!(op, Op::View(_) | Op::Upload(_) | Op::Delete(_)),
     }

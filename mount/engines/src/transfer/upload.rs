@@ -35,7 +35,7 @@ use writer::Writer;
 
 const PRIVATE_MODE: u32 = 0o600;
 /// The largest file that is published with one request. A larger one would fill a Kafka record alone.
-pub(super) const MAX_SMALL_BYTES: usize = 64 << 10;
+pub const MAX_SMALL_BYTES: usize = 64 << 10;
 
 /// Uploads files to one namespace. Errors from the server are [`SessionError`]s without a path.
 #[derive(Clone)]

@@ -9,6 +9,7 @@ use crate::local::{disk, hash_blocks, modes, rules, stat};
 use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::state::Update;
 use anyhow::Result;
+use kfs_engines::transfer::upload::MAX_SMALL_BYTES;
 use kfs_engines::transfer::upload::{Inherit, Overwrite, Target};
 use kfs_engines::transfer::{ResumeKey, is_large, read_chunk};
 use proto::message::FileKind;
@@ -46,14 +47,22 @@ impl Executor<'_> {
         if let Some(old) = item.now.local {
             self.disk.ensure_idle(path, old)?;
         }
-        self.await_close(item).await?;
         let (scanned, compared) = (node(item, Side::Remote), item.now.local.filter(|_| compares));
-        let Fetched { remote, mut content, copy } = if scanned.kind == FileKind::Symlink {
-            self.fetch_link(path, scanned, compared).await?
-        } else {
+        let fetch = async {
+            if scanned.kind == FileKind::Symlink {
+                return self.fetch_link(path, scanned, compared).await;
+            }
             let subject = Subject::Download { mode: scanned.mode, replaces: item.now.local, compares };
             let order = self.order(path, Side::Remote, subject);
-            self.transfers.downloads.get(order, async || self.fetching(path, item, compared).await).await?
+            self.transfers.downloads.get(order, async || self.fetching(path, item, compared).await).await
+        };
+        // A small file costs less than the round trip that would tell whether it is needed yet.
+        let Fetched { remote, mut content, copy } = if scanned.size <= MAX_SMALL_BYTES as u64 {
+            let (closed, fetched) = futures_util::future::join(self.await_close(item), fetch).await;
+            closed.and(fetched)?
+        } else {
+            self.await_close(item).await?;
+            fetch.await?
         };
         if remote.stamp != scanned.stamp {
             self.await_close(item).await?;

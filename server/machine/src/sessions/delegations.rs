@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// one directory then share leases instead of passing the delegation back and forth.
 const CONTENDED_MS: u64 = 1_000;
 /// If another session's lease is invalidated this soon after such a wait, the two take turns, and the pause starts again.
-const TURN_MS: u64 = 10_000;
+const TURN_MS: u64 = 5_000;
 /// If a read has waited, the pause in delegation lasts up to this much longer, because its retry may take a slow round
 /// trip.
 const RETRY_WINDOW_MS: u64 = 9_000;
@@ -126,13 +126,26 @@ impl Sessions {
         }
     }
 
-    /// Restarts the pause in delegation for those of a change's leases on which sessions take turns.
-    pub fn note_turn(&mut self, now: LogTime, id: SessionId, changed: impl Iterator<Item = Lease>) {
+    /// Remembers the directories in which a request has had to wait, without a pause in their delegation.
+    pub fn note_visited(&mut self, now: LogTime, read: &[Lease]) {
+        for dir in read.iter().filter(|lease| matches!(lease, Lease::Dir(_))) {
+            if self.state.contended.len() < MAX_CONTENDED {
+                self.state.contended.entry(*dir).or_insert(LogTime(now.0.saturating_sub(CONTENDED_MS)));
+            }
+        }
+    }
+
+    /// Restarts the pause in delegation for those of a change's leases on which sessions take turns. Returns whether
+    /// there are any.
+    pub fn note_turn(&mut self, now: LogTime, id: SessionId, changed: impl Iterator<Item = Lease>) -> bool {
+        let mut is_turn = false;
         for lease in changed {
             if self.state.contended.contains_key(&lease) && !self.blocking_notifications([&lease], id).is_empty() {
                 self.state.contended.entry(lease).and_modify(|at| *at = now.max(*at));
+                is_turn = true;
             }
         }
+        is_turn
     }
 
     pub fn forget_contended(&mut self, now: LogTime, version: u32) {

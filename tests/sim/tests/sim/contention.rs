@@ -3,7 +3,7 @@
 use kfs_client::WaitLimit;
 use kfs_fs::{Caller, CreateHow, ROOT};
 use kfs_sim::Script;
-use proto::message::{Extension, HistoryRequest};
+use proto::message::{Extension, HistoryRequest, Lease};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -40,6 +40,51 @@ fn lookups_in_a_changing_directory_prefetch_ever_less() {
         let listings = reader.fs.client().status().counters.requests - before - lookups;
         assert!(listings <= 72, "{listings} listings");
     });
+}
+
+#[test]
+fn mounts_that_take_turns_recall_nothing() {
+    const TURNS: u32 = 10;
+    Script::run(async |script| {
+        let mounts = [script.mount_at(0, DISTANCE, |_| ()).await, script.mount_at(1, DISTANCE, |_| ()).await];
+        let (p, mut waits) = (&WaitLimit::for_ever(), 0);
+        for turn in 0..TURNS as usize + 2 {
+            let (writer, reader) = (&mounts[turn % 2].fs, &mounts[1 - turn % 2].fs);
+            let name = turn.to_string();
+            write_file(writer, ROOT, &name).await;
+            let before = reader.client().status().counters.records_sent;
+            let file = reader.names().lookup(ROOT, name.as_bytes(), p).await.expect("exists");
+            // The first turns show the server that there are two sessions.
+            waits += if turn < 2 { 0 } else { reader.client().status().counters.records_sent - before };
+            assert_eq!(file.size, 1);
+        }
+        assert!(waits <= 2 * u64::from(TURNS), "{waits} records");
+    });
+}
+
+#[test]
+fn the_first_change_after_a_finished_read_regains_the_delegation() {
+    Script::run(async |script| {
+        let (writer, reader) = (script.mount_at(0, DISTANCE, |_| ()).await, script.mount(1, |_| ()).await);
+        let (writer, reader, p) = (&writer.fs, &reader.fs, &WaitLimit::for_ever());
+        let dir = writer.names().mkdir(USER, ROOT, b"dir", 0o755, p).await.expect("creates").ino;
+        write_file(writer, dir, "old").await;
+        reader.names().lookup(ROOT, b"dir", p).await.expect("exists");
+        reader.names().lookup(dir, b"old", p).await.expect("exists");
+        sleep(Duration::from_secs(7)).await;
+        reader.names().lookup(dir, b"old", p).await.expect("exists");
+        writer.names().mkdir(USER, dir, b"first", 0o755, p).await.expect("creates");
+        assert!(writer.client().promises().is_delegated(&Lease::Dir(proto::Ino(dir))));
+    });
+}
+
+async fn write_file(fs: &kfs_fs::Fs, dir: u64, name: &str) {
+    let p = &WaitLimit::for_ever();
+    let (_, file) =
+        fs.files().create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await.expect("creates");
+    fs.files().write(file.handle, 0, b"x", p).await.expect("writes");
+    fs.files().flush(file.handle, p).await.expect("flushes");
+    fs.files().release(file.handle).expect("closes");
 }
 
 /// Returns the number of requests for one read. Each round of the writer adds `growth` extents.
