@@ -390,7 +390,8 @@ mod tests {
             let alone = framed(first, 1, 1, 20, 3);
             assert_eq!(frames(alone.clone()), Ok(vec![Frame::parse(alone.clone()).expect("well-formed")]));
             for second in Kind::ALL {
-                let can_batch = together.iter().any(|kinds| kinds.contains(&first) && kinds.contains(&second));
+                let can_batch = together.iter().any(|kinds| kinds.contains(&first) && kinds.contains(&second))
+                    || (first, second) == (Kind::Open, Kind::Request);
                 let expected = if can_batch { None } else { Some(FrameError::Mixed) };
                 assert_eq!(frames(join(&[alone.clone(), framed(second, 1, 2, 20, 0)])).err(), expected);
                 let other = framed(second, 2, 2, 20, 0);

@@ -207,10 +207,16 @@ impl Location {
                     );
                     return account::connect(mount, &self.access, &why);
                 }
-                let channel =
-                    connection.into_loan().context("cannot use the mount's login; pass --brokers and --user")?;
+                let is_change = matches!(self.intent, Intent::Change);
+                let channel = connection
+                    .into_loan(is_change)
+                    .context("cannot use the mount's login; pass --brokers and --user")?;
                 let dir = mount.mountpoint.clone();
-                return borrow(channel, move || control::connect_for(&dir).ok()?.into_loan().ok(), self.access.timeout);
+                return borrow(
+                    channel,
+                    move || control::connect_for(&dir).ok()?.into_loan(is_change).ok(),
+                    self.access.timeout,
+                );
             }
         };
         Ok(Connecting::own(async { Ok(Tree::clone(&*login.await?)) }))

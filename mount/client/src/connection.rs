@@ -191,7 +191,7 @@ impl Connection {
             self.session.cancel_releases();
         }
         self.durability.wait_until_durable().await;
-        if self.session.inspect(|core| core.status().needs_logout()) {
+        if self.session.inspect(|core| core.status().needs_logout(monotonic_ms())) {
             // Logging out would report these files as finished. The reports are kept until the logout's reply.
             let mut reports = OpenFiles::reports_of(&self.session.writers.files());
             reports.extend(self.retention.open_files().iter().flat_map(|list| list.reports(Vec::new())));

@@ -1,6 +1,6 @@
 //! How a mount identifies itself to Kafka, and how it reports Kafka's refusals, faults and throttling.
 
-use crate::ConnectError;
+use crate::{ClientConfig, ConnectError};
 use kfs_kafka::KafkaSettings;
 use kfs_kafka::sockets::incidents;
 use kfs_kafka::view::faults;
@@ -8,6 +8,7 @@ use proto::log::{LogError, Topic};
 use serde_json::{Value, json};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::Duration;
 
 /// Gives the mount its own client ids, and so its own quota. They survive a remount and do not show the path.
 pub fn for_mount(settings: KafkaSettings, mountpoint: &Path) -> KafkaSettings {
@@ -26,6 +27,19 @@ pub fn root_cause(error: ConnectError) -> ConnectError {
             faults::outage(brokers, &found).map_or(error, Into::into)
         }
         _ => error,
+    }
+}
+
+/// The error that a login would get, for a session that has had no reply.
+pub(crate) fn outage(config: &ClientConfig, is_kafka_silent: bool, waited: Duration) -> ConnectError {
+    let (brokers, prefix) = (config.brokers.clone(), config.prefix.clone());
+    match incidents::last_refusal().filter(|(_, age)| *age <= waited) {
+        Some((refusal, _)) => refusal.into(),
+        None if is_kafka_silent => {
+            let reason = format!("no reply within {} s", waited.as_secs());
+            root_cause(LogError::Unreachable { brokers, reason }.into())
+        }
+        None => root_cause(ConnectError::NoServer { brokers, prefix, waited }),
     }
 }
 

@@ -13,6 +13,7 @@ pub use host::Host;
 use crate::connect::Login;
 use crate::{ClientConfig, ConnectError, Loan, Secret, Start};
 use guest::Guest;
+use kfs_kafka::settings::properties::is_path;
 use kfs_kafka::{KafkaLog, MIN_PREPARED_BYTES};
 use kfs_sys::control::{RELEASE, logins};
 use kfs_sys::socket::Channel;
@@ -31,7 +32,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 const LOAN_TIMEOUT: Duration = Duration::from_secs(600);
 const TIMED_OUT: &str =
     "timed out waiting for the mount or sync; if this was a change, it may still take effect; see `kfs status`";
-const ENDED: &str = "the mount or sync ended before this command finished; start it, then run the command again";
+const ENDED: &str = "the mount or sync ended before this command finished; run the command again";
 
 /// A guest's messages. Both ends run the same release, so these may change freely.
 #[derive(Serialize, Deserialize)]
@@ -117,7 +118,10 @@ pub fn borrow_from(
 /// Identifies a release, a configuration and a credential. A password is never shared between processes.
 fn key_of(login: &Login) -> Option<String> {
     let Secret::Device(device) = &login.secret else { return None };
-    let properties = Vec::from_iter(login.kafka.configured_properties());
+    // A certificate can change under its name.
+    let changed = |key, file| is_path(key, file).then(|| std::fs::metadata(file).ok()?.modified().ok());
+    let properties =
+        Vec::from_iter(login.kafka.configured_properties().map(|(key, value)| (key, value, changed(key, value))));
     let settings = (RELEASE, &login.kafka.brokers, &login.kafka.prefix, properties, &device.user, &device.device);
     let key = blake3::derive_key("kfs 2027-01 login socket name v1", device.secret.as_password());
     Some(blake3::keyed_hash(&key, &serde_json::to_vec(&settings).ok()?).to_hex()[..16].to_owned())
@@ -126,10 +130,10 @@ fn key_of(login: &Login) -> Option<String> {
 fn find_host(login: &Login) -> anyhow::Result<Option<(Guest, Loan)>> {
     let Some(key) = key_of(login) else { return Ok(None) };
     let (mut own, mut hosts) = (KafkaLog::unconnected(login.kafka.clone()), Vec::from_iter(logins::connect_all(&key)));
-    let mut has_started = false;
+    let (linger, mut has_started) = (helper::linger()?, false);
     // A large upload opens its extra connections during its own login.
     if hosts.is_empty() && login.kafka.upload_bytes() < MIN_PREPARED_BYTES {
-        (hosts, has_started) = helper::start(login, &key)?;
+        (hosts, has_started) = helper::start(login, &key, linger);
     }
     if has_started && !login.kafka.is_metadata_only() {
         own.prepare_read(Topic::Bulk);

@@ -57,7 +57,7 @@ const MIN_FINAL_DRAIN: Duration = Duration::from_secs(1);
 /// How long the daemon waits for the kernel's last calls around a detach.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a command that borrows the login waits for the mount's buffered writes.
+/// How long a command that borrows the login waits for the mount's buffered writes, and for their checkpoint.
 const LEND_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An attached mount that is serving calls.
@@ -428,8 +428,8 @@ struct Control {
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
     losses: Arc<LossFinder>,
-    /// This thread ends when the kernel releases the filesystem.
     host: Arc<Host>,
+    /// This thread ends when the kernel releases the filesystem.
     serving: JoinHandle<()>,
 }
 
@@ -506,13 +506,13 @@ impl Controlled for Control {
         Box::pin(self.flush_for(flush::Caller::Account, timeout))
     }
 
-    fn lend(&self, channel: Channel) -> std::io::Result<()> {
-        let settle = async |fs: Fs| {
+    fn lend(&self, channel: Channel, is_change: bool) -> std::io::Result<()> {
+        let settle = |fs: Fs| async move {
             // The command should see buffered writes. Their errors reach the programs that made them.
             let _ = fs.flusher().sync_all(LEND_FLUSH_TIMEOUT).await;
             // After `kfs leave`, the mount could no longer learn that its last changes are stored.
-            if fs.client().namespace().is_share() {
-                fs.client().durability().wait_until_durable().await;
+            if is_change && fs.client().namespace().is_share() {
+                let _ = tokio::time::timeout(LEND_FLUSH_TIMEOUT, fs.client().durability().wait_until_durable()).await;
             }
         };
         let settled = futures_util::future::join_all(self.volumes.all().into_iter().map(settle));

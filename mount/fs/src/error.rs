@@ -104,7 +104,7 @@ impl FsError {
 fn call_errno(error: &CallError) -> i32 {
     match error {
         CallError::Refused { refusal, .. } => refusal_errno(*refusal),
-        CallError::TimedOut { .. } => libc::ETIMEDOUT,
+        CallError::TimedOut { .. } | CallError::NotOpened { .. } => libc::ETIMEDOUT,
         CallError::Interrupted => libc::EINTR,
         CallError::ShutOut => libc::EACCES,
         CallError::SessionLost => libc::EIO,

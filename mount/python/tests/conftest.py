@@ -76,6 +76,8 @@ def run_dev():
         for name in ("XDG_STATE_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"):
             patch.setenv(name, str(top / name))
         patch.setenv("USER", USER)
+        # Tests watch the connections of the child.
+        patch.setenv("KFS_LINGER", "0")
         process = subprocess.Popen(["kfs", "dev", "--data", data, mount], stdout=output, stderr=output)
         try:
             wait_until(lambda: "is mounted" in log.read_text() or process.poll() is not None)

@@ -4,12 +4,24 @@ import multiprocessing
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 from support import BOUND_SECS, MIB, child_pid, is_running, noise, process_state, start_python, wait_until
 
 import kfs
 from kfs._child import Channel
+
+
+def test_a_child_reuses_the_login_of_a_helper(top, monkeypatch):
+    monkeypatch.setenv("KFS_LINGER", "2s")
+    fs = kfs.KfsFileSystem(skip_instance_cache=True)
+    fs.pipe(f"{top}/small", b"text")
+    threads = [path.read_text() for path in Path(f"/proc/{child_pid(fs)}/task").glob("*/comm")]
+    assert "kfs-guest\n" in threads
+    fs.pipe(f"{top}/large", noise(3 * MIB))
+    assert fs.cat(f"{top}/large") == noise(3 * MIB)
+    fs.disconnect()
 
 
 def test_threads_and_instances_share_one_child(fs, top):

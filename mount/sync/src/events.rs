@@ -2,12 +2,11 @@
 
 mod departures;
 mod freshness;
-mod resume;
 mod retry;
 mod waiters;
 mod watcher;
 
-pub use {departures::*, freshness::*, resume::*, retry::*, waiters::*, watcher::*};
+pub use {departures::*, freshness::*, retry::*, waiters::*, watcher::*};
 
 use crate::model::{RelPath, Scope, is_reserved};
 use bytes::Bytes;

@@ -167,12 +167,14 @@ pub fn read(dir: &Path) -> Result<Option<Report>> {
             Report { pid: None, state: Phase::Stopped, kafka: serde_json::Value::Null, speed: None, ..saved(&dir) }
                 .with_pairing(&dir, &pairing)
         }
-        report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
+        report => {
+            report.with_context(|| format!("the sync of {} does not respond; continue or restart it", shown(&dir)))?
+        }
     }))
 }
 
 pub fn is_running(dir: &Path) -> bool {
-    request(dir, None).is_ok()
+    with_socket(dir, UnixStream::connect).is_ok()
 }
 
 /// Whether sync may still have to move `path` or a directory above it. `None` if no sync is running.

@@ -141,6 +141,7 @@ enum Request {
     /// The command's [`RELEASE`] must be the daemon's.
     Borrow {
         release: String,
+        is_change: bool,
     },
 }
 
@@ -407,6 +408,7 @@ fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<C
 /// A connection whose greeting has not been read yet.
 struct Connecting {
     stream: UnixStream,
+    pid: rustix::process::Pid,
     process: Option<OwnedFd>,
 }
 
@@ -428,7 +430,7 @@ impl Connecting {
         let process = rustix::process::pidfd_open(peer.pid, rustix::process::PidfdFlags::empty()).ok();
         let stream = UnixStream::from(socket);
         stream.set_nonblocking(false)?;
-        Ok(Self { stream, process })
+        Ok(Self { stream, pid: peer.pid, process })
     }
 
     fn hello(self, deadline: Instant) -> io::Result<Connection> {
@@ -493,11 +495,11 @@ impl Connection {
     }
 
     /// Hands the connection to [`server::Controlled::lend`]. Fails for a mount of another release.
-    pub fn into_loan(mut self) -> Result<Channel, ControlError> {
+    pub fn into_loan(mut self, is_change: bool) -> Result<Channel, ControlError> {
         if !self.hello.is_this_release() {
             return Err(self.failed(Ok(Reply::Error(OTHER_RELEASE.to_owned())), ANSWER_TIMEOUT));
         }
-        let request = Request::Borrow { release: RELEASE.to_owned() };
+        let request = Request::Borrow { release: RELEASE.to_owned(), is_change };
         match self.send(&request).and_then(|()| self.read_reply(Instant::now() + ANSWER_TIMEOUT)) {
             Ok(Reply::Lending) => Ok(self.channel),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),

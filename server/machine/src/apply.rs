@@ -19,7 +19,7 @@ use bytes::Bytes;
 use proto::Position;
 use proto::frame::{self, Frame, Kind};
 use proto::log::Topic;
-use proto::message::{Refusal, ServerBody};
+use proto::message::{Open, Refusal, ServerBody};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
 use serde::de::DeserializeOwned;
@@ -40,8 +40,8 @@ impl Machine {
         let at = Position { epoch: self.cluster.epoch(), partition: self.partition, offset, index: 0 };
         self.notices.clear();
         let frames = match frame::frames(record.clone()) {
-            Ok(frames) => frames,
-            Err(_) => return Ok(self.skip(kv, at, "malformed")),
+            Ok(frames) if frames.len() == 1 || frames[0].header().kind != Kind::Open || self.accepts_eager() => frames,
+            _ => return Ok(self.skip(kv, at, "malformed")),
         };
         let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
         for (number, frame) in (0..=u8::MAX).zip(&frames) {
@@ -139,7 +139,12 @@ impl Machine {
         let ticket =
             open_ticket(&self.secrets, &frame.payload()).map_err(stop_or_skip("session open without a ticket"))?;
         let body = self.decrypt(&ticket.key, frame)?;
+        let body = body.map(|open: Open| Open { is_eager: open.is_eager && self.accepts_eager(), ..open });
         self.clients.open_session(txn, &self.secrets, frame, ticket, body)
+    }
+
+    fn accepts_eager(&self) -> bool {
+        Feature::EagerSessions.is_in(self.cluster.version())
     }
 
     fn apply_server(&mut self, txn: &mut Transaction, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {

@@ -20,11 +20,12 @@ const PRELUDE: &str = r#"
     set -x"#;
 
 fn script(body: &str) {
-    let (cluster, scratch) = (Cluster::start(&executable()).unwrap(), Scratch::new("helper"));
+    let (mut cluster, scratch) = (Cluster::start(&executable()).unwrap(), Scratch::new("helper"));
     cluster.user_add("ann").unwrap();
+    let server = cluster.server().pid().to_string();
     let shell = cluster.shell(&format!("{PRELUDE}\n{body}")).arg(scratch.path()).env("KFS_LINGER", "");
     let shell = shell.env("SOURCE", cluster.source("ann")).env("PASSWORD", cluster.password_file("ann"));
-    shell.env("MOUNT", cluster.mountpoint().unwrap()).finish().unwrap();
+    shell.env("SERVER", server).env("MOUNT", cluster.mountpoint().unwrap()).finish().unwrap();
 }
 
 #[test]
@@ -92,12 +93,22 @@ fn a_command_outlives_a_killed_or_stopped_helper_and_ends_its_own_work() {
             echo "PUT local /after-$signal" >&3; exec 3>&-
             wait $shell; test "$(kfs cat /after-$signal)" = text
         done
-        kill -CONT $pid
+        test "$(helpers | wc -l)" = 2; kill -KILL $pid
 
         mkfifo input; kfs put - /interrupted <input & put=$!
         exec 3>input; head -c 2000000 /dev/urandom >&3
         kill -KILL $put; wait $put || true; exec 3>&-
         fails 'No such\|no such' kfs stat /interrupted"#,
+    );
+}
+
+#[test]
+fn a_borrowed_login_names_the_cause_of_an_outage() {
+    script(
+        r#"
+        kfs ls /; kill -STOP $SERVER
+        fails 'no kfs-server' kfs mkdir /dir --timeout 2s
+        kill -CONT $SERVER; test -z "$(kfs ls /)""#,
     );
 }
 

@@ -4,8 +4,8 @@ use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Attr, BatchedChange, Extension, FeedRequest, Lease, Op, Outcome, Overwrite, Preflight, Relocate, Request,
-    SessionOp, Upload,
+    AccountRequest, Acked, Attr, BatchedChange, Extension, FeedRequest, HistoryRequest, Lease, Op, Outcome, Overwrite,
+    Preflight, Relocate, Request, SessionOp, Upload,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -246,6 +246,16 @@ pub(crate) fn is_buffered_write(op: &Op) -> bool {
 /// Whether the request is a metadata read.
 pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
     matches!(entry.op, Op::View(_))
+}
+
+/// Whether the request is a metadata read, or one of the calls with which commands begin. Other calls can be changes.
+pub(super) fn is_plain_read<W>(entry: &Entry<W>) -> bool {
+    is_view(entry)
+        && entry.extension.as_deref().is_none_or(|extension| match extension {
+            Extension::Account(call) => matches!(**call, AccountRequest::Shares { .. } | AccountRequest::HomeTickets),
+            Extension::History(call) => matches!(call, HistoryRequest::Resolve(_)),
+            _ => matches!(extension, Extension::Path(_) | Extension::At { .. } | Extension::Barrier),
+        })
 }
 
 /// Whether `op` only maintains one session. Such requests bypass the window, and a new session does not replay them.

@@ -1,6 +1,6 @@
 //! The path of a request through the components: from its caller into the queue, and from there into the window.
 
-use super::entry::is_view;
+use super::entry::{is_plain_read, is_view};
 use super::lifecycle::Phase;
 use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Waiter};
@@ -108,7 +108,7 @@ impl<W: Waiter> Core<W> {
         // Changes wait for the reply to the open. An open that arrived after its successor would repeat them.
         // A request that the server waits for ignores the window, because the server may hold the replies that would
         // open it.
-        while (self.is_live() || self.lifecycle.is_opening_eagerly() && self.queue.front().is_some_and(is_view))
+        while (self.is_live() || self.lifecycle.is_opening_eagerly() && self.queue.front().is_some_and(is_plain_read))
             && !self.is_reclaiming()
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
             && !self.server_queue.pauses_replay(self.queue.front())

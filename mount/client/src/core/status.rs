@@ -1,6 +1,7 @@
 //! Answers the session's questions about the core. Nothing here changes it or causes an action.
 
 use super::lifecycle::Phase;
+use super::window::RESEND_FIRST_MS;
 use super::{Core, Entry, Stored, Waiter};
 use crate::types::SessionPosition;
 use proto::message::Op;
@@ -26,9 +27,11 @@ impl<'a, W: Waiter> Status<'a, W> {
         self.core.liveness.wants_login(self.core.lifecycle.phase())
     }
 
-    /// Whether the server may have granted leases to the session.
-    pub(crate) fn needs_logout(self) -> bool {
-        self.core.is_live() || self.core.lifecycle.is_opening_eagerly() && !self.core.window.is_empty()
+    /// Whether the server may have granted leases to the session. An open that is overdue is not waited for.
+    pub(crate) fn needs_logout(self, now_ms: u64) -> bool {
+        let is_recent =
+            self.core.liveness.silent_since_ms().is_some_and(|since_ms| now_ms < since_ms + RESEND_FIRST_MS);
+        self.core.is_live() || self.core.lifecycle.is_opening_eagerly() && !self.core.window.is_empty() && is_recent
     }
 
     pub(crate) fn open_inodes(self) -> usize {

@@ -3,6 +3,7 @@
 //! The command that starts it has created its socket already, so later commands wait there for its login.
 
 use super::host::{Host, Listening, serve};
+use super::key_of;
 use crate::connect::Login;
 use crate::{Client, ConnectError, Secret, Start};
 use anyhow::{anyhow, ensure};
@@ -44,11 +45,10 @@ struct Settings {
 }
 
 /// Connects to a new helper, or to the hosts that have appeared meanwhile. Also returns whether it has started one.
-pub(super) fn start(login: &Login, key: &str) -> anyhow::Result<(Vec<Channel>, bool)> {
-    let linger = linger()?;
+pub(super) fn start(login: &Login, key: &str, linger: Duration) -> (Vec<Channel>, bool) {
     // A credential from a pipe cannot be read again.
     let credential = login.credential.as_ref().and_then(|file| file.canonicalize().ok()).filter(|file| file.is_file());
-    let Some(credential) = credential.filter(|_| !linger.is_zero()) else { return Ok((Vec::new(), false)) };
+    let Some(credential) = credential.filter(|_| !linger.is_zero()) else { return (Vec::new(), false) };
     let try_start = || -> io::Result<(Vec<Channel>, bool)> {
         let turn = Turn::take()?;
         let hosts = Vec::from_iter(logins::connect_all(key));
@@ -62,23 +62,30 @@ pub(super) fn start(login: &Login, key: &str) -> anyhow::Result<(Vec<Channel>, b
         spawn(listener, &settings).inspect_err(|_| drop(std::fs::remove_file(&settings.socket)))?;
         Ok((Vec::from_iter(channel), true))
     };
-    Ok(try_start().inspect_err(|error| tracing::debug!("cannot start a helper: {error}")).unwrap_or_default())
+    try_start().inspect_err(|error| tracing::debug!("cannot start a helper: {error}")).unwrap_or_default()
 }
 
 /// Runs the helper. `args` follow the command's name.
 pub fn run(args: &[OsString]) -> anyhow::Result<()> {
-    ensure!(args == [RELEASE], "only another kfs command of this release can start this one");
+    ensure!(
+        args == [RELEASE],
+        "commands of this release start this helper to keep their login; KFS_LINGER=0 prevents that"
+    );
     let channel = Channel::new(io::stdout().as_fd().try_clone_to_owned()?.into());
     let Settings { mut kafka, credential, socket, linger } = channel.receive(IDLE_TIMEOUT)?;
     drop(channel);
     let device = DeviceCredential::read(&credential)?;
-    let listener = UnixListener::from(kfs_sys::daemon::detach()?);
     kafka.properties.insert(METADATA_ONLY.to_owned(), true.to_string());
     kafka.properties.remove(UPLOAD_BYTES);
     let (user, timeout) = (UserName::new(&device.user)?, kafka.timeout);
     let login =
         Login { kafka, user, secret: Secret::Device(device), credential: None, timeout, hard: false, journal: None };
+    let name = socket.file_name().unwrap_or_default().to_string_lossy();
+    ensure!(key_of(&login).is_some_and(|key| name.starts_with(&key)), "the credential has changed");
 
+    let listener = UnixListener::from(kfs_sys::daemon::detach()?);
+    // Guests then see this process as their peer, instead of the command.
+    rustix::net::listen(&listener, libc::SOMAXCONN)?;
     kfs_base::memory::give_back_when_idle();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     // Each guest holds a clone of `last_use`.
@@ -153,7 +160,7 @@ fn spawn(listener: UnixListener, settings: &Settings) -> io::Result<()> {
 }
 
 /// How long an idle helper stays. Zero means that none starts.
-fn linger() -> anyhow::Result<Duration> {
+pub(super) fn linger() -> anyhow::Result<Duration> {
     match std::env::var("KFS_LINGER").unwrap_or_default().trim() {
         "" => Ok(DEFAULT_LINGER),
         "0" | "0s" => Ok(Duration::ZERO),

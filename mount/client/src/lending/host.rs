@@ -160,12 +160,7 @@ impl Host {
     }
 
     fn outage(&self, waited: Duration) -> ConnectError {
-        let config = &self.client.inner.context.config;
-        let (brokers, prefix) = (config.brokers.clone(), config.prefix.clone());
-        crate::kafka::root_cause(match self.is_disrupted(TICKET_TIMEOUT) {
-            true => LogError::Unreachable { brokers, reason: format!("no reply within {} s", waited.as_secs()) }.into(),
-            false => ConnectError::NoServer { brokers, prefix, waited },
-        })
+        crate::kafka::outage(&self.client.inner.context.config, self.is_disrupted(TICKET_TIMEOUT), waited)
     }
 }
 
@@ -209,10 +204,11 @@ impl Relay {
             match ask {
                 Ask::Append { id, topic, partition, is_ordered } => {
                     let Ok(permit) = Arc::clone(&appends).try_acquire_owned() else { break };
-                    if let Some(session) = session_of(&payload).filter(|_| sessions.len() < MAX_SESSIONS)
-                        && sessions.insert(session)
-                    {
+                    if let Some(session) = session_of(&payload).filter(|session| sessions.insert(*session)) {
                         inner.inbox.set_tap(session, Some(Arc::clone(&tap)));
+                    }
+                    if sessions.len() > MAX_SESSIONS {
+                        break;
                     }
                     let appended = match is_ordered {
                         true => log.append(topic, partition, payload.into()),

@@ -80,6 +80,11 @@ impl Appends {
         self.due_ms = now_ms + POLL_AFTER_MS;
     }
 
+    /// Whether the log has yet to acknowledge a record.
+    pub fn is_waiting(&self) -> bool {
+        !self.records.is_empty()
+    }
+
     pub fn due_ms(&self) -> u64 {
         self.due_ms
     }

@@ -10,9 +10,8 @@ use crate::core::incomplete::NO_SESSION;
 use crate::core::{Action, Entry};
 use crate::journal::Terms;
 use crate::retention::PROVISIONAL;
-use crate::types::{CallError, Reply, RequestOptions, UsedDelegations, WaitLimit};
+use crate::types::{CallError, ConnectError, Reply, RequestOptions, UsedDelegations, WaitLimit};
 use bytes::Bytes;
-use kfs_kafka::sockets::incidents;
 use proto::Time;
 use proto::log::Topic;
 use proto::message::{Extension, FeedRequest, Op, SessionOp};
@@ -52,12 +51,14 @@ impl Session {
         waited.inspect_err(|_| self.withdraw(&submitted)).map_err(|error| self.root_cause(error))?
     }
 
-    /// An eager session does not open if Kafka refuses its records or withholds their replies.
+    /// Until an eager session opens, it has sent no change, and a timeout means what it does in a login.
     fn root_cause(&self, error: CallError) -> CallError {
-        let has_opened = self.context.counters.sessions.load(Ordering::Relaxed) > 0;
-        match (error, incidents::last_refusal()) {
-            (CallError::TimedOut { .. }, Some((refusal, _))) if !has_opened => CallError::Log(refusal),
-            (error, _) => error,
+        let is_opening = self.context.is_eager && self.context.counters.sessions.load(Ordering::Relaxed) == 0;
+        let (CallError::TimedOut { waited }, true) = (&error, is_opening) else { return error };
+        let is_kafka_silent = self.state().appends.is_waiting();
+        match crate::kafka::outage(&self.context.config, is_kafka_silent, *waited) {
+            ConnectError::Log(error) => CallError::Log(error),
+            error => CallError::NotOpened { reason: error.to_string() },
         }
     }
 

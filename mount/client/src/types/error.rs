@@ -53,6 +53,9 @@ pub enum CallError {
     Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Lease, Grant)> },
     #[error("no reply within {} s; if this was a change, it may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
     TimedOut { waited: Duration },
+    /// An eager session got no reply to its open.
+    #[error("{reason}")]
+    NotOpened { reason: String },
     #[error("interrupted; if this was a change, it may still take effect")]
     Interrupted,
     /// The server no longer accepts the client's credential.

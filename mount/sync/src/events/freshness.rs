@@ -36,7 +36,7 @@ pub struct Freshness {
     fresh: BTreeSet<RelPath>,
     /// The trees that stay different from the base, however successful a run is.
     hidden: Changed,
-    /// During the first scan after an empty [`super::Resume`]: everything is fresh, except these trees.
+    /// During the first scan of a run that has found the feed empty: everything is fresh, except these trees.
     pub resumed: Option<BTreeSet<RelPath>>,
 }
 

@@ -5,7 +5,7 @@
 
 use super::growing::Growing;
 use super::lag::{Lag, overlaps};
-use super::{Ask, Monitor, Phase, TIMEOUT, request, saved, send};
+use super::{Ask, Monitor, Phase, TIMEOUT, is_running, request, saved, send};
 use crate::model::{Decision, RelPath, Selection};
 use crate::safety::Paths;
 use anyhow::{Context, Result, ensure};
@@ -47,6 +47,8 @@ pub fn wait(dir: &Path, paths: &[PathBuf], timeout: Duration) -> Option<Lag> {
     exchange(dir, &Ask::Wait(paths), timeout).unwrap_or_else(|error| {
         Some(match error.kind() {
             ErrorKind::WouldBlock | ErrorKind::TimedOut => Lag::Busy,
+            // A sync of another release hangs up.
+            _ if is_running(dir) => Lag::Busy,
             _ => Lag::Stopped { held_files: saved(dir).held_deletions },
         })
     })

@@ -41,6 +41,9 @@ pub fn connect_all(key: &str) -> impl Iterator<Item = Channel> {
     run_dirs(uid).flat_map(move |dir| sockets(&dir, key, SUFFIX)).filter_map(|path| connect(&path))
 }
 
+/// `None` also if the process is suspended, as by Ctrl-Z.
 pub fn connect(path: &Path) -> Option<Channel> {
-    Some(Channel::new(Connecting::connect(path, rustix::process::geteuid().as_raw()).ok()?.stream))
+    let Connecting { stream, pid, .. } = Connecting::connect(path, rustix::process::geteuid().as_raw()).ok()?;
+    let is_suspended = crate::process::stat(pid.as_raw_pid() as u32).is_ok_and(|stat| stat.state == 'T');
+    (!is_suspended).then(|| Channel::new(stream))
 }

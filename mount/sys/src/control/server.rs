@@ -62,7 +62,7 @@ pub trait Controlled: Send + Sync + 'static {
     }
 
     /// Serves a command that borrows the mount's login. The default hangs up.
-    fn lend(&self, _channel: Channel) -> io::Result<()> {
+    fn lend(&self, _channel: Channel, _is_change: bool) -> io::Result<()> {
         Ok(())
     }
 }
@@ -146,10 +146,10 @@ fn answer(channel: Channel, is_account: bool, controlled: &dyn Controlled, runti
             Request::Borrow { .. } | Request::Drain if is_account => {
                 return refuse("only root may unmount it or use its login");
             }
-            Request::Borrow { release } if release != RELEASE => return refuse(OTHER_RELEASE),
-            Request::Borrow { .. } => {
+            Request::Borrow { release, .. } if release != RELEASE => return refuse(OTHER_RELEASE),
+            Request::Borrow { is_change, .. } => {
                 channel.send(&Reply::Lending)?;
-                return controlled.lend(channel);
+                return controlled.lend(channel, is_change);
             }
             Request::Drain => {
                 let (sender, mut progress) = mpsc::channel(16);
@@ -204,7 +204,7 @@ mod tests {
             Box::pin(async { Ok(Pending::default()) })
         }
 
-        fn lend(&self, channel: Channel) -> io::Result<()> {
+        fn lend(&self, channel: Channel, _: bool) -> io::Result<()> {
             channel.receive_with::<()>(None).map(drop)
         }
     }
@@ -218,7 +218,7 @@ mod tests {
         let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
         runtime.spawn(server.serve(Arc::new(Idle)));
         let connect = || connect_responsive([path.clone()].into_iter(), uid).remove(0);
-        let _commands = Vec::from_iter((0..100).map(|_| connect().into_loan().unwrap()));
+        let _commands = Vec::from_iter((0..100).map(|_| connect().into_loan(false).unwrap()));
         assert_eq!(connect().status().unwrap(), "for root");
     }
 
@@ -233,7 +233,7 @@ mod tests {
         runtime.spawn(server.serve(Arc::new(Idle)));
         let mut connection = connect_responsive([path.clone()].into_iter(), uid).remove(0);
         assert_eq!(connection.status().unwrap(), "for root");
-        assert!(connection.into_loan().unwrap_err().to_string().contains("kfs-mount --replace"));
+        assert!(connection.into_loan(false).unwrap_err().to_string().contains("kfs-mount --replace"));
 
         let mut connection = connect_responsive([path].into_iter(), uid).remove(0);
         connection.channel.send(&serde_json::json!({ "ask": "relay" })).unwrap();
@@ -255,6 +255,6 @@ mod tests {
         assert!(connection.hello().options.is_empty());
         assert!(connection.status().unwrap().is_null());
         assert!(connection.flush(Duration::ZERO).unwrap().is_err());
-        assert!(matches!(connection.into_loan(), Err(ControlError::Refused { .. })));
+        assert!(matches!(connection.into_loan(false), Err(ControlError::Refused { .. })));
     }
 }

@@ -70,10 +70,6 @@ impl Machine {
         if frame.header().namespace != session.namespace {
             return Err(Stop::Skip("the session belongs to another namespace"));
         }
-        // An eager client resends its reads after the grace period of a new epoch.
-        if session.is_open_reply_held && Feature::EagerSessions.is_in(txn.ctx.version) {
-            return Err(Stop::Skip("the session is still opening"));
-        }
         let request = self.decode_request(&session.key, frame)?;
         let to = ReplyTo { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
         // A request that cannot be decoded uses up its number too.

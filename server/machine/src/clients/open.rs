@@ -2,7 +2,6 @@
 
 use super::Clients;
 use crate::effect::{Effect, Peer, Stop};
-use crate::features::Feature;
 use crate::history::writers;
 use crate::limits::limits;
 use crate::rows::{NamespaceRow, Rows, Transaction, namespace_key};
@@ -73,7 +72,9 @@ impl Clients {
         // The ticket must expire no later than the record of an ended session, even if that session ended at once.
         // Otherwise it could open the session again.
         let too_late = txn.ctx.now >= ticket.issued.plus_ms(TICKET_LIFETIME_MS);
-        let is_void = too_late || sessions::is_user_ended(&mut txn.rows, &ticket.user, ticket.user_seen);
+        // Reads must not precede the end of a new epoch's grace period. The client's next open is not eager, and waits.
+        let too_early = open.as_ref().is_ok_and(|open| open.is_eager) && self.sessions.has_grace_period();
+        let is_void = too_late || too_early || sessions::is_user_ended(&mut txn.rows, &ticket.user, ticket.user_seen);
         let Some(access) = sessions::admit(txn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // The ticket is authentic, so its sender may learn that it has to log in again.
             txn.results.effects.push(Effect::SessionEnded {
@@ -136,7 +137,7 @@ impl Clients {
         tree::reserve_inode_ranges(txn);
         let root = txn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         txn.results.reads_attr(&root);
-        if !(open.is_eager && Feature::EagerSessions.is_in(txn.ctx.version)) {
+        if !open.is_eager {
             waits.extend(self.sessions.blocking_notifications(&txn.results.reads, id));
         }
         let result = Ok(Outcome::Opened { root, ended, now: txn.ctx.now, limited });

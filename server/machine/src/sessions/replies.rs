@@ -100,7 +100,11 @@ impl Sessions {
 
     /// Whether this is the reply to a session open while the previous epoch's leases may still be in use.
     fn is_in_grace(&self, to: ReplyTo) -> bool {
-        to.number == RequestNo(0) && self.state.grace_until.is_some()
+        to.number == RequestNo(0) && self.has_grace_period()
+    }
+
+    pub fn has_grace_period(&self) -> bool {
+        self.state.grace_until.is_some()
     }
 
     /// Ends the grace period after a new epoch, and sends the held replies to session opens.

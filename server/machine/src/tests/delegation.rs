@@ -152,16 +152,16 @@ fn a_sole_lease_holder_gets_delegations() {
 }
 
 #[test]
-fn another_sessions_lease_prevents_a_delegation() {
+fn another_sessions_lease_prevents_a_delegation_until_a_change_invalidates_it() {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(1));
     world.getattr(&mut b, ROOT);
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, []);
-    // The change invalidates the lease of `b`, which has not confirmed that yet.
-    world.send(&mut a, create(ROOT, "f", FileKind::File));
-    assert_eq!(world.delegated_to(&a), []);
+    // `a` learns of its delegation only once `b` has dropped its lease.
+    assert!(replies(&world.send(&mut a, create(ROOT, "f", FileKind::File)), a.id).is_empty());
+    assert!(replies(&world.send(&mut a, lookup(ROOT, "g")), a.id).is_empty());
     let effects = world.send(&mut b, confirm(1));
-    assert!(!replies(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
+    assert!(replies(&effects, a.id)[0].1.delegated.contains(&DIR_ROOT));
     assert_eq!(world.reply(&mut a, lookup(ROOT, "f")).delegated, [DIR_ROOT]);
     world.assert_sound();
 }

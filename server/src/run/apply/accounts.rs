@@ -140,7 +140,7 @@ impl Apply {
                 let login = share_login(self.own.cluster(), caller, peer, at, &share, &view)?;
                 Ok(AccountResponse::Ticket { share, login })
             }
-            AccountRequest::HomeTickets if peer.namespace == caller.home => {
+            AccountRequest::HomeTickets => {
                 let machine = &self.partition_of(caller.home).machine;
                 let view = UserHome { user, log_time: machine.log_time(), volatile: machine.volatile() };
                 home_logins(self.own.cluster(), caller, peer, at, &view).map(AccountResponse::HomeTickets)

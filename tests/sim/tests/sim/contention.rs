@@ -51,14 +51,15 @@ fn mounts_that_take_turns_recall_nothing() {
         for turn in 0..TURNS as usize + 2 {
             let (writer, reader) = (&mounts[turn % 2].fs, &mounts[1 - turn % 2].fs);
             let name = turn.to_string();
-            write_file(writer, ROOT, &name).await;
-            let before = reader.client().status().counters.records_sent;
+            let ino = write_file(writer, ROOT, &name).await;
+            assert!(turn < 2 || !writer.client().promises().is_delegated(&Lease::Content(proto::Ino(ino))), "{turn}");
+            let before = reader.client().status().counters.waits;
             let file = reader.names().lookup(ROOT, name.as_bytes(), p).await.expect("exists");
             // The first turns show the server that there are two sessions.
-            waits += if turn < 2 { 0 } else { reader.client().status().counters.records_sent - before };
+            waits += if turn < 2 { 0 } else { reader.client().status().counters.waits - before };
             assert_eq!(file.size, 1);
         }
-        assert!(waits <= 2 * u64::from(TURNS), "{waits} records");
+        assert!(waits <= u64::from(TURNS), "{waits} waits");
     });
 }
 
@@ -78,13 +79,14 @@ fn the_first_change_after_a_finished_read_regains_the_delegation() {
     });
 }
 
-async fn write_file(fs: &kfs_fs::Fs, dir: u64, name: &str) {
+async fn write_file(fs: &kfs_fs::Fs, dir: u64, name: &str) -> u64 {
     let p = &WaitLimit::for_ever();
-    let (_, file) =
+    let (stat, file) =
         fs.files().create(USER, dir, name.as_bytes(), 0o644, CreateHow::default(), p).await.expect("creates");
     fs.files().write(file.handle, 0, b"x", p).await.expect("writes");
     fs.files().flush(file.handle, p).await.expect("flushes");
     fs.files().release(file.handle).expect("closes");
+    stat.ino
 }
 
 /// Returns the number of requests for one read. Each round of the writer adds `growth` extents.

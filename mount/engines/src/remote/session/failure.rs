@@ -31,6 +31,7 @@ impl Cause {
         match error {
             CallError::Refused { refusal, .. } => Cause::Refused(*refusal),
             CallError::TimedOut { .. }
+            | CallError::NotOpened { .. }
             | CallError::Interrupted
             | CallError::SessionLost
             | CallError::Closed
