@@ -578,7 +578,7 @@ fn the_modules_of_proto_have_no_dependency_cycle() {
 /// A switch stays for as long as old logs are replayed. New behaviour belongs in a new request, record or field.
 #[test]
 fn the_machines_version_switches_are_few() {
-    const MAX_LINES: usize = 93;
+    const MAX_LINES: usize = 92;
     let is_rule = |path: &String| {
         path.starts_with("server/machine/src/") && !path.contains("/tests/") && !path.ends_with("/features.rs")
     };

@@ -58,17 +58,15 @@ impl Clients {
         let grants = std::mem::take(&mut txn.results.grants);
         let granted = self.sessions.grant(txn, to.session, grants);
         // The reply to a change is held until the other sessions have dropped what it invalidates.
-        let (mut freed, mut offered) = (Vec::new(), granted.clone());
+        let mut freed = Vec::new();
         if should_cache && Feature::Turns.is_in(txn.ctx.version) {
             // The other session is about to read a new file, and would have to recall it.
             if self.sessions.note_turn(txn.ctx.now, to.session, changes.iter().copied()) {
-                offered.retain(|lease| {
-                    self.sessions.delegated().holder(lease).is_some() || txn.results.is_created_locally(lease)
-                });
+                self.sessions.note_contended(txn.ctx.now, &granted.iter().copied().collect());
             }
             freed.extend(changes.iter().filter(|lease| matches!(lease, Lease::Dir(_))));
         }
-        let delegated = self.delegate(txn, to.session, &offered, &freed);
+        let delegated = self.delegate(txn, to.session, &granted, &freed);
         let reply = self.sessions.compose_reply(&txn.ctx, to, result, granted, delegated, should_cache);
         self.sessions.hold_or_send(&mut txn.results, to, reply, payload, waits);
     }

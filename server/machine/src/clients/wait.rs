@@ -2,7 +2,6 @@
 
 use super::Clients;
 use crate::command::{ClientRequest, Command, Modifier};
-use crate::features::Feature;
 use crate::queue::{DeferredView, QueuedRequest, is_stored_while_queued};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
@@ -24,9 +23,6 @@ impl Clients {
         leases: BTreeSet<Lease>,
         behind: BTreeSet<u64>,
     ) {
-        if Feature::Turns.is_in(txn.ctx.version) && !request.is_barrier() {
-            self.sessions.note_visited(txn.ctx.now, &txn.results.reads);
-        }
         txn.results.reset_request();
         // A barrier only waits for the holders' changes, so they may get their delegations back at once.
         if !request.is_barrier() {

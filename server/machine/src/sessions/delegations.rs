@@ -126,15 +126,6 @@ impl Sessions {
         }
     }
 
-    /// Remembers the directories in which a request has had to wait, without a pause in their delegation.
-    pub fn note_visited(&mut self, now: LogTime, read: &[Lease]) {
-        for dir in read.iter().filter(|lease| matches!(lease, Lease::Dir(_))) {
-            if self.state.contended.len() < MAX_CONTENDED {
-                self.state.contended.entry(*dir).or_insert(LogTime(now.0.saturating_sub(CONTENDED_MS)));
-            }
-        }
-    }
-
     /// Restarts the pause in delegation for those of a change's leases on which sessions take turns. Returns whether
     /// there are any.
     pub fn note_turn(&mut self, now: LogTime, id: SessionId, changed: impl Iterator<Item = Lease>) -> bool {
