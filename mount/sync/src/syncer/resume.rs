@@ -4,7 +4,9 @@ use crate::model::RelPath;
 use crate::state::{Note, State};
 use anyhow::Result;
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use kfs_engines::remote::session::Session;
+use proto::Epoch;
 use proto::message::{FeedCursor, FeedRequest, FeedResponse};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -16,13 +18,15 @@ const MAX_PAGES: usize = 4;
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Bookmark {
     cursor: FeedCursor,
+    /// A server that has lost the changes after the cursor reports none, but has a new epoch.
+    epoch: Epoch,
     commits: u64,
     /// The trees that the base does not describe.
     hidden: BTreeSet<RelPath>,
 }
 
 /// A place in the feed before this run's first listing.
-pub struct Resume(FeedCursor);
+pub struct Resume(FeedCursor, Epoch);
 
 impl Resume {
     /// `root` is the folder's path in the feed. If nothing has changed, also returns the trees that need a listing anyway.
@@ -32,27 +36,31 @@ impl Resume {
         state: &mut State,
     ) -> Result<(Resume, Option<BTreeSet<RelPath>>)> {
         let (requests, stored) = (session.client().requests(), state.load::<Option<Bookmark>>(Note::Bookmark)?);
-        if let Some(Bookmark { mut cursor, hidden, .. }) = stored.filter(|it| it.commits == state.meta().commits) {
-            // A listing would have waited for the changes that mounts have not sent yet.
-            session.barrier().await?;
+        let stored = stored.filter(|it| it.commits == state.meta().commits);
+        // A listing would have waited for the changes that mounts have not sent yet.
+        let barrier = OptionFuture::from(stored.is_some().then(|| session.barrier()));
+        let (head, barrier) = tokio::join!(requests.feed_head(), barrier);
+        barrier.transpose()?;
+        let (head, epoch) = head?;
+        if let Some(Bookmark { mut cursor, hidden, .. }) = stored.filter(|it| it.epoch == epoch) {
             for _ in 0..MAX_PAGES {
                 match requests.feed(FeedRequest::Changes { after: cursor, path: root.clone(), wait: false }).await? {
                     FeedResponse::Page { changes, next, is_head } if changes.is_empty() => {
                         cursor = next;
                         if is_head {
-                            return Ok((Resume(cursor), Some(hidden)));
+                            return Ok((Resume(cursor, epoch), Some(hidden)));
                         }
                     }
                     _ => break,
                 }
             }
         }
-        Ok((Resume(requests.feed_head().await?.0), None))
+        Ok((Resume(head, epoch), None))
     }
 
     /// Call this after a run that has left nothing to do.
     pub fn save(&self, hidden: BTreeSet<RelPath>, state: &mut State) -> Result<()> {
-        let bookmark = Some(Bookmark { cursor: self.0, commits: state.meta().commits, hidden });
+        let bookmark = Some(Bookmark { cursor: self.0, epoch: self.1, commits: state.meta().commits, hidden });
         if state.load::<Option<Bookmark>>(Note::Bookmark)? != bookmark {
             state.store(Note::Bookmark, &bookmark)?;
         }
