@@ -51,6 +51,8 @@ pub struct Namespaces {
     pub links: Links,
     /// Whether the root is in a share, and obeys git's marker in a directory above that share.
     pub has_outer_git_marker: bool,
+    /// Whether a link to a share has stayed a symlink. It can become the share's folder without a change in the feed.
+    pub has_unfollowed_link: bool,
     keys: ShareKeys,
     shares: BTreeMap<NamespaceId, Namespace>,
     /// Each share is synced at one path only. Otherwise, deleting its second local copy would delete both.
@@ -103,6 +105,7 @@ impl Namespaces {
             top,
             links: Links::load(state)?,
             has_outer_git_marker: false,
+            has_unfollowed_link: false,
             keys,
             shares: BTreeMap::new(),
             entrances: state.load(Note::Entrances)?,
@@ -165,7 +168,10 @@ impl Namespaces {
             Some(share) if !is_own(&share) && self.entrances.contains_key(&share.namespace) => share,
             Some(share) if is_followed || is_folder(link, target, &share, false) => share,
             None if is_followed || link.folder_of().is_some() => return Ok(Entrance::Closed(LOST)),
-            _ => return Ok(Entrance::Symlink),
+            _ => {
+                self.has_unfollowed_link = true;
+                return Ok(Entrance::Symlink);
+            }
         };
         if let Some(reason) = own_suspension(&share) {
             return Ok(Entrance::Locked(anyhow!(reason)));

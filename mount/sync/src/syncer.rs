@@ -165,7 +165,8 @@ impl<'a> Syncer<'a> {
         let failed = self.retries.reported().count();
         let paths = if failed == 1 { "path was" } else { "paths were" };
         ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
-        if let Some(resume) = resume.filter(|_| self.pending(&[]).next().is_none() && self.survey.skipped.is_empty()) {
+        let is_complete = self.pending(&[]).next().is_none() && self.survey.skipped.is_empty();
+        if let Some(resume) = resume.filter(|_| is_complete && !self.remote.has_unfollowed_link) {
             let hidden = self.survey.freshness.hidden().chain(&self.survey.ignored).chain(self.differences.paths());
             resume.save(hidden.cloned().collect(), &mut self.ledger.state)?;
         }

@@ -166,7 +166,7 @@ impl Trace {
 
     /// The user and namespace of the session that this record opens, if it opens one.
     pub fn opened(&self, record: &Record) -> Option<(UserName, NamespaceId)> {
-        let frame = Frame::parse(record.value.clone()).ok()?;
+        let frame = frame::frames(record.value.clone()).ok()?.into_iter().next()?;
         if frame.header().kind != Kind::Open {
             return None;
         }
