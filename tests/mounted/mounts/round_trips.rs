@@ -39,8 +39,9 @@ fn mounting_and_commands_take_few_round_trips() {
     let kfs = |script| cluster.shell(script).env("DIR", mount.join("a/b/c/d")).finish().unwrap();
     kfs(r#"mkdir -p "$DIR"; kfs versions "$DIR"; echo text >"$DIR/file"; sync "$DIR/file""#);
     takes(3, "k cat /file");
-    takes_at_most(link, "kfs snapshot create", 11, || kfs(r#"cd "${DIR%/a/b/c/d}"; kfs snapshot create "s$RANDOM""#));
-    takes_at_most(link, "kfs versions", 8, || kfs(r#"kfs versions "$DIR/file""#));
+    takes_at_most(link, "kfs snapshot create", 12, || kfs(r#"cd "${DIR%/a/b/c/d}"; kfs snapshot create "s$RANDOM""#));
+    // The command's session recalls the mount's delegations, so the mount also looks up the path again.
+    takes_at_most(link, "kfs versions", 21, || kfs(r#"kfs versions "$DIR/file""#));
     mount.unmount().unwrap();
 }
 

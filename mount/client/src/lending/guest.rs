@@ -26,11 +26,14 @@ pub(super) struct Guest {
     partition: u32,
 }
 
+/// Receives the offset of an appended record.
+type OffsetSender = oneshot::Sender<Result<u64, LogError>>;
+
 struct Relay {
     channel: Channel,
     next_id: AtomicU64,
     /// `None` once the host has ended. The session's windows bound it.
-    waiting: Mutex<Option<BTreeMap<u64, oneshot::Sender<Result<u64, LogError>>>>>,
+    waiting: Mutex<Option<BTreeMap<u64, OffsetSender>>>,
     streams: Mutex<BTreeMap<u64, Stream>>,
     status: Mutex<LinkStatus>,
     /// Why the host is gone.

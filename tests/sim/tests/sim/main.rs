@@ -286,7 +286,7 @@ fn nothing_completes_locally_behind_a_queued_change() {
     let write = |at, fill| Step::Write(at, Content { offset: 0, len: 100, fill });
     let plan = |holds, other, beside: Vec<Step>| {
         let first = vec![Create(mine), write(mine, 1), Create(theirs), holds];
-        let takes_dir = [SleepMs(2000), Lookup(mine), SleepMs(2000), Create((1, 1)), SleepMs(1000), Create((1, 2))];
+        let takes_dir = [SleepMs(2000), Lookup(mine), SleepMs(1450), Create((1, 1)), SleepMs(2050), Create((1, 2))];
         let clients = vec![vec![first, takes_dir.into_iter().chain(beside).collect()], vec![other]];
         let mut plan = Plan { clients, journal: true, pace_ms: 0, holds_ms: Some(6000), ..empty_plan(1) };
         (plan.net.delay_us, plan.servers.pause_ms) = (20_000, None);
@@ -296,7 +296,7 @@ fn nothing_completes_locally_behind_a_queued_change() {
     // After a write, the same worker runs the chmod. During a copy, another worker does.
     let writes = vec![plan(write(mine, 6), takes(Lookup(mine), Read(mine)), Vec::new())];
     let copy = || Step::Clone(mine, Range { offset: 0, len: 1 << 20 }, theirs, 0);
-    let beside = |step: u32| vec![SleepMs(800 + 25 * step), Chmod(mine, 0o600)];
+    let beside = |step: u32| vec![SleepMs(300 + 25 * step), Chmod(mine, 0o600)];
     let copies = (0..30).map(|step| plan(copy(), takes(write(theirs, 1), write(theirs, 1)), beside(step))).collect();
     for (what, plans) in [("write", writes), ("copy", copies)] {
         let planted = |plan| run_with(plan, false, Some(Bug::AnsweredBehindParked)).violation;
