@@ -114,6 +114,8 @@ fn a_listed_writer_waits_only_for_its_first_files() {
 #[test]
 fn a_feed_reader_costs_the_writer_nothing() {
     with_mounts(async |writer, reader, dir| {
+        // The set-up's lookup would make the first change count as a turn.
+        sleep(Duration::from_secs(6)).await;
         reader.fs.client().requests().skip_recalls();
         let (closed, none) = (&Cell::new(0), &Cell::new(0));
         let (cost, ()) = tokio::join!(fill(&writer.fs, dir, "a", FILES, closed), watch(&reader.fs, dir, FILES, none));
