@@ -63,6 +63,9 @@ def _run_on_threads[T](work: Callable[[T], object], items: Sequence[T], count: i
     waiting = iter(items)
     errors: list[BaseException] = []
     threads: list[threading.Thread] = []
+    # A signal handler that has interrupted `Thread.start` holds a lock that every new thread needs.
+    if threading._active_limbo_lock._is_owned():  # type: ignore[attr-defined]
+        count = 0
 
     def drain() -> None:
         try:

@@ -240,3 +240,15 @@ def test_a_handler_can_interrupt_the_opening_of_a_channel(fs, top, is_started):
         assert len(fs.ls(sys.argv[1])) == 3
     """
     assert finish(code, top) == 0
+
+
+def test_a_handler_saves_while_a_thread_is_starting(fs, top):
+    code = """
+        import faulthandler, threading
+        faulthandler.dump_traceback_later(60, exit=True)
+        with threading._active_limbo_lock, fs.open(f"{sys.argv[1]}/log", "wb") as log:
+            log.write(b"x" * 2_000_000)
+    """
+    with start_python(code, top) as process:
+        assert process.wait() == 0
+    assert fs.size(f"{top}/log") == 2_000_000
