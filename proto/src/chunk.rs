@@ -191,7 +191,7 @@ pub fn seal_content(plain: &[u8]) -> Result<(Vec<u8>, ContentKey), ContentError>
         return Err(ContentError::TooLarge { bytes: plain.len() });
     }
     let key = ContentKey(random());
-    Ok((seal_with(&key, plain), key))
+    Ok((seal_with(&key, plain, None), key))
 }
 
 /// Whether the chunk with this key and hash holds `plain`, without having the chunk.
@@ -199,11 +199,13 @@ pub fn seal_content(plain: &[u8]) -> Result<(Vec<u8>, ContentKey), ContentError>
 /// `true` is certain. `false` can also mean that the writer compressed the same content differently.
 pub fn has_content(key: &ContentKey, hash: &[u8; 32], plain: &[u8]) -> bool {
     // This reuses the key and nonce, so neither the ciphertext nor its hash may leave this function.
-    plain.len() <= CHUNK_BYTES && blake3::hash(&seal_with(key, plain)) == *hash
+    let matches = |frame_bytes| blake3::hash(&seal_with(key, plain, frame_bytes)) == *hash;
+    // Releases before 0.2 have stored only large frames.
+    plain.len() <= CHUNK_BYTES && (matches(None) || plain.len() > INLINE_BYTES && matches(Some(frames::LARGE_BYTES)))
 }
 
-fn seal_with(key: &ContentKey, plain: &[u8]) -> Vec<u8> {
-    let sealed = match compressed(plain) {
+fn seal_with(key: &ContentKey, plain: &[u8], frame_bytes: Option<usize>) -> Vec<u8> {
+    let sealed = match compressed(plain, frame_bytes) {
         Some(text) => encrypt(key, &[&text]),
         None => encrypt(key, &[&[FORMAT_RAW], plain]),
     };
@@ -273,13 +275,16 @@ thread_local! {
 
 /// The compressed plaintext with its prefix, or `None` if
 /// that would save less than a sixteenth.
-fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
+fn compressed(plain: &[u8], mut frame_bytes: Option<usize>) -> Option<Vec<u8>> {
     // The largest output that is worth keeping. zstd stops when its output buffer is full.
     let max_output = |bytes: usize| (bytes - bytes / 16).saturating_sub(ZSTD_PREFIX_BYTES);
     COMPRESSOR.with_borrow_mut(|zstd| {
         if plain.len() > 2 * SAMPLE_BYTES {
             let mut scratch = [0; SAMPLE_BYTES];
-            zstd.compress_to_buffer(&plain[..SAMPLE_BYTES], &mut scratch[..max_output(SAMPLE_BYTES)]).ok()?;
+            let bytes =
+                zstd.compress_to_buffer(&plain[..SAMPLE_BYTES], &mut scratch[..max_output(SAMPLE_BYTES)]).ok()?;
+            // A small read downloads a whole frame, and content that hardly compresses gains nothing from a large one.
+            frame_bytes = frame_bytes.or((bytes > SAMPLE_BYTES / 4 * 3).then_some(frames::SMALL_BYTES));
         }
         let capacity = max_output(plain.len());
         // Not `vec![0; n]`: see `append_output`.
@@ -289,7 +294,7 @@ fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
         kfs_codec::append_zeros(&mut text, capacity);
         let out = &mut text[ZSTD_PREFIX_BYTES..];
         let bytes = match plain.len() > INLINE_BYTES {
-            true => frames::compress(zstd, plain, out)?,
+            true => frames::compress(zstd, plain, frame_bytes.unwrap_or(frames::LARGE_BYTES), out)?,
             false => zstd.compress_to_buffer(plain, out).ok()?,
         };
         text.truncate(ZSTD_PREFIX_BYTES + bytes);

@@ -15,7 +15,7 @@ const MAX_BLOCKS: usize = SEALED_MAX_BYTES.div_ceil(BLOCK_BYTES);
 const _: () = assert!(MAX_BLOCKS <= u128::BITS as usize);
 
 /// Some blocks of a chunk, one bit each.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct BlockSet(u128);
 
 impl BlockSet {

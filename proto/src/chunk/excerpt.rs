@@ -4,7 +4,7 @@
 //! decrypted alone.
 
 use super::blocks::{BLOCK_BYTES, BlockHashes, BlockSet};
-use super::frames::{self, FRAME_BYTES};
+use super::frames;
 use super::{CONTENT_NONCE, ContentKey, DECOMPRESSOR, FORMAT_RAW, FORMAT_ZSTD, ZSTD_PREFIX_BYTES};
 use crate::frame::TAG_BYTES;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const AES_BLOCK_BYTES: usize = 16;
 /// GCM uses the counter 1 for its tag.
 const FIRST_COUNTER: u32 = 2;
 /// More than the format byte, the length and the index of frames.
-const HEAD_BYTES: usize = 64;
+const HEAD_BYTES: usize = 160;
 
 static AES_CTR: LazyLock<Cipher> =
     LazyLock::new(|| Cipher::fetch(None, "AES-256-CTR", None).expect("every OpenSSL with AES-GCM has it"));
@@ -43,7 +43,8 @@ impl Encoding {
         match self {
             Encoding::Raw => Some(plain.start + 1..plain.end + 1),
             Encoding::Frames(frames) => {
-                let frames = frames.get(plain.start / FRAME_BYTES..plain.end.div_ceil(FRAME_BYTES))?;
+                let frame_bytes = frames::plain_bytes(frames);
+                let frames = frames.get(plain.start / frame_bytes..plain.end.div_ceil(frame_bytes))?;
                 Some(frames.first()?.start..frames.last()?.end)
             }
             Encoding::Indivisible => None,
@@ -85,14 +86,14 @@ impl Excerpt {
     /// A range of the plain content. `None` if these blocks or the chunk do not have all of it.
     pub fn open(&self, key: &ContentKey, encoding: &Encoding, plain: &Range<usize>) -> Option<Bytes> {
         let text = self.decrypt(key, encoding.span(plain)?)?;
-        if *encoding == Encoding::Raw {
-            return Some(text);
-        }
-        let skipped = plain.start % FRAME_BYTES;
+        let Encoding::Frames(frames) = encoding else { return Some(text) };
+        let frame_bytes = frames::plain_bytes(frames);
+        let skipped = plain.start % frame_bytes;
         let wanted = skipped..skipped + plain.len();
-        let capacity = wanted.end.next_multiple_of(FRAME_BYTES);
+        let capacity = wanted.end.next_multiple_of(frame_bytes);
         let frames = DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(&text, capacity)).ok()?;
-        (wanted.end <= frames.len()).then(|| Bytes::from(frames).slice(wanted))
+        // A slice would keep its whole frames in a cache that counts only its length.
+        frames.get(wanted).map(Bytes::copy_from_slice)
     }
 
     fn decrypt(&self, key: &ContentKey, span: Range<usize>) -> Option<Bytes> {
@@ -129,12 +130,30 @@ mod tests {
         excerpt(sealed, encoding.blocks(&range)?).open(key, &encoding, &range)
     }
 
+    fn near_noise(len: usize) -> Vec<u8> {
+        noise(len).into_iter().map(|byte| byte & 0x7f).collect()
+    }
+
+    #[test]
+    fn content_that_hardly_compresses_has_small_frames_and_still_matches_large_ones() {
+        let plain = near_noise(CHUNK_BYTES);
+        let (sealed, key) = seal_content(&plain).unwrap();
+        assert!(
+            matches!(excerpt(&sealed, BlockSet::FIRST).encoding(&key), Some(Encoding::Frames(all)) if all.len() == 32)
+        );
+        let earlier = super::super::seal_with(&key, &plain, Some(frames::LARGE_BYTES));
+        assert!([sealed, earlier].iter().all(|sealed| super::super::has_content(&key, &hash_of(sealed), &plain)));
+    }
+
     #[test]
     fn every_range_decrypts_and_none_beyond_the_end() {
         let on_block = |blocks: usize| blocks * BLOCK_BYTES - SEALED_OVERHEAD_BYTES;
         let raw = [on_block(1) + 1, on_block(2), on_block(3) + 5, on_block(33), CHUNK_BYTES].map(noise);
-        for plain in raw.into_iter().chain([INLINE_BYTES + 1, CHUNK_BYTES].map(words)) {
+        let compressed = [INLINE_BYTES + 1, CHUNK_BYTES].into_iter().flat_map(|len| [words(len), near_noise(len)]);
+        for plain in raw.into_iter().chain(compressed) {
             let ((sealed, key), end) = (seal_content(&plain).unwrap(), plain.len());
+            let part = read(&sealed, &key, 0..100).expect("is there").try_into_mut().expect("has no other owner");
+            assert!(part.capacity() < 1000, "a part keeps {} bytes in memory", part.capacity());
             let starts = (0..end).step_by(4093).chain([end - 1]);
             for range in starts.flat_map(|start| [1, 4096, 70_000].map(|len| start..end.min(start + len))) {
                 assert!(read(&sealed, &key, range.clone()).unwrap() == plain[range.clone()], "{range:?} of {end}");
