@@ -207,6 +207,11 @@ pub trait Log: Send + Sync + 'static {
         true
     }
 
+    /// The network's round trip to the brokers, if it is known.
+    fn round_trip(&self) -> Option<std::time::Duration> {
+        None
+    }
+
     /// Whether another process sends the requests, so that a queued one outlives this process.
     fn is_relayed(&self) -> bool {
         false

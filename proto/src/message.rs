@@ -102,6 +102,10 @@ pub struct Request {
     /// client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub done_in: Option<SessionId>,
+    /// From machine version 8, on a read or a barrier: the session of the mount that has lent its login, and had sent
+    /// all its changes then. The request recalls none of its delegations, and gets no lease on them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lender: Option<SessionId>,
 }
 
 impl Request {
@@ -110,7 +114,7 @@ impl Request {
 
     /// A request with a single operation that is neither completed locally nor replayed.
     pub fn bare(acked: Acked, time: Time, op: Op) -> Request {
-        Request { acked, time, op, local: false, then: Vec::new(), seen: None, done_in: None }
+        Request { acked, time, op, local: false, then: Vec::new(), seen: None, done_in: None, lender: None }
     }
 }
 

@@ -222,7 +222,7 @@ const COMPONENTS: [(&str, &str); 26] = [
     ("flusher", "volume kernel meta write stats"),
     // These two hold an `Fs`, so that it does not count as idle during their call.
     ("ttl", "Fs stats"),
-    ("past", "Fs chunks meta read stats cached attributes"),
+    ("past", "Fs cached"),
 ];
 
 /// Each of these may be used by all the modules after it in [`COMPONENTS`].

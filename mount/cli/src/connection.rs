@@ -20,6 +20,10 @@ use std::rc::Rc;
 
 /// Connects, runs `work` with the user's tree and the arguments' remote paths, and disconnects.
 pub fn read(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
+    let work = async |home: &Tree, paths: &[OsString]| {
+        home.session.client().read_as_of_loan();
+        work(home, paths).await
+    };
     with_location(location, work, async || {})
 }
 
@@ -61,6 +65,9 @@ pub fn with_config(
 ) -> Result<()> {
     paths.iter().try_for_each(|path| check_length(path))?;
     let work = async |remote: &Remote, _: &Uploaders| {
+        if let Intent::Read = intent {
+            remote.session.client().read_as_of_loan();
+        }
         check_paths(remote, paths, intent).await?;
         work(remote).await
     };

@@ -107,7 +107,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             _ = signals.next() => return Ok(MountExit::Drained),
         };
         let source = OsString::from(shell.source());
-        let host = kfs_client::lending::Host::new(volumes.home().clone(), kfs_client::state_dir());
+        let host = volumes.host(kfs_client::state_dir());
         let services = MountServices { volumes, notify: None, takeover: Default::default(), host };
         let mounted = Mounted::start(services, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut supervisor)?;
         // A closed stdout must not stop the mount.

@@ -206,7 +206,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
             error = expire(flush_deadline) => return Err(error),
         };
         if options.keeps_running() {
-            let host = kfs_client::lending::Host::new(remote.client.clone(), kfs_client::state_dir());
+            let host = kfs_client::lending::Host::new(remote.client.clone(), kfs_client::state_dir(), Default::default);
             host.offer(&login);
             monitor.set_host(host);
             tokio::spawn(desktop::announce_questions(args.notify.clone(), dir.clone(), monitor.clone()));

@@ -59,6 +59,15 @@ impl Account {
     }
 
     pub(crate) async fn share_login(&self, share: NamespaceId) -> Result<LoggedIn, AccountError> {
+        if share == self.context.identity.namespace {
+            let ticket = self.home_tickets().await?.pop().ok_or(AccountError::UNEXPECTED)?;
+            let key = self.context.identity.trust.home_key().clone();
+            return Ok(self.login_with(
+                ticket,
+                ContentKeys::of_home(&self.context.config.user, share, key),
+                Role::Owner,
+            ));
+        }
         let response = self.request(AccountRequest::Ticket { share }).await;
         if matches!(response, Err(AccountError::Refused(AccountRefusal::NoSuchShare)))
             && let Some(reason) = suspension(&self.share(share).await?)
@@ -70,15 +79,19 @@ impl Account {
         if login.done.namespace != share.namespace {
             return Err(AccountError::UNEXPECTED);
         }
-        Ok(LoggedIn {
+        Ok(self.login_with(login, self.share_keys(&share)?, role))
+    }
+
+    fn login_with(&self, login: ShareLogin, keys: ContentKeys, role: Role) -> LoggedIn {
+        LoggedIn {
             done: login.done,
             key: login.session_key,
-            keys: self.share_keys(&share)?,
+            keys,
             pair: self.context.identity.pair.clone(),
             trust: Arc::clone(&self.context.identity.trust),
             role,
             server_ahead_ms: self.context.link().map_or(0, |link| link.server_ahead_ms),
-        })
+        }
     }
 
     /// Tickets for more sessions in the user's home.

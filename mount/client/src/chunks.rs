@@ -8,9 +8,8 @@ mod throttle;
 mod upload;
 mod window;
 
-pub use download::partial::{Partial, download_blocks};
 pub use download::{Download, Downloader};
-pub use queue::Reader;
+pub use queue::{Reader, Wanted};
 pub use subscription::{Demand, Subscription};
 pub use throttle::{Bandwidth, Throttle};
 pub use upload::{UPLOADS_MOST, Uploader};

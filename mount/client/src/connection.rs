@@ -109,7 +109,7 @@ impl Connection {
         spawn(task::spawn(Arc::clone(&this.content.downloader).run()));
         spawn(task::spawn(replayer.clone().upload_stale_chunks()));
         spawn(task::spawn(Arc::clone(&this.retention).run()));
-        if let Some(home) = home {
+        if let Some(home) = home.filter(|_| context.identity.namespace.is_share()) {
             spawn(task::spawn(follow_keys(Arc::clone(&context), session(), home.account.clone())));
         }
         let home = home.map(|home| Home { account: home.account.clone(), inbox: Arc::clone(&home.inbox) });
@@ -225,7 +225,7 @@ impl Connection {
         adopted: &Adopted,
         home: Option<&Connection>,
     ) -> (Connection, oneshot::Receiver<FirstOpen>) {
-        let is_share = home.is_some();
+        let is_share = context.identity.namespace.is_share();
         let leases = Arc::new(LeaseState::new());
         let names: Arc<NameIndex> = journal.as_ref().map(|journal| journal.names()).unwrap_or_default();
         let uploader = Arc::new(Uploader::new(Arc::clone(&context), journal.clone()));
@@ -243,6 +243,7 @@ impl Connection {
             uploader,
             downloader,
             bandwidth,
+            slots: Default::default(),
         });
         let connection = Connection {
             requests: Requests::new(session.clone(), names.clone(), failed_calls),

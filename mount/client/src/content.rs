@@ -1,30 +1,38 @@
 //! Reads and writes file content, for mounts, commands, sync and the library.
 //!
-//! Callers choose what to transfer and when. Only this module encrypts and decrypts a session's chunks. It decides which
-//! thread does that, what travels inside a request, and which blocks of a chunk a small read needs.
+//! Callers choose what to transfer and when. Only this module encrypts and decrypts a session's chunks. All reads pass
+//! through a [`ChunkReader`], and all uploads through a [`ChunkWriter`].
 
+mod blocks;
+mod cache;
+mod in_order;
 mod reader;
+mod spill;
+mod writer;
 
 pub use crate::chunks::Throttle;
-pub use reader::{ExtentReader, MAX_WINDOW};
+pub use cache::ChunkCache;
+pub use in_order::{ExtentReader, MAX_WINDOW, ReadExtent};
+pub use reader::{ChunkReader, ChunkStore, Extent, Fetch, ReadError};
+pub use spill::Spill;
+pub(crate) use writer::UploadSlots;
+pub use writer::{ChunkWriter, SealedPiece};
 
 use crate::auth::{KeyError, SealedContent};
-use crate::chunks::{Bandwidth, Download, Downloader, Partial, Reader, Uploader, download_blocks};
+use crate::chunks::{Bandwidth, Download, Downloader, Reader, Uploader};
 use crate::context::ClientContext;
 use crate::retention::Retention;
 use crate::session::Session;
 use crate::types::{CallError, WaitLimit};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, FutureExt, TryFutureExt};
-use kfs_base::mutex::lock;
-use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, SEALED_MAX_BYTES, SEALED_OVERHEAD_BYTES, WrappedKey};
+use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, WrappedKey};
 use proto::message::{Piece, Source, StoredExtent};
 use std::future::ready;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Up to this size, content is encrypted or decrypted faster than another thread wakes.
 const SMALL_BYTES: usize = 64 << 10;
@@ -42,45 +50,20 @@ pub struct Content {
     pub(crate) downloader: Arc<Downloader>,
     /// A home and its shares have one limit.
     pub(crate) bandwidth: Arc<Bandwidth>,
+    pub(crate) slots: UploadSlots,
 }
 
 /// The result of [`start`].
 pub type Started<T> = BoxFuture<'static, Result<T, CallError>>;
 
-pub struct SealedPiece {
-    pub piece: Piece,
-    /// The hash of the encrypted content.
-    pub hash: [u8; 32],
-    /// The encrypted content, if it travels in the write request.
-    pub payload: Bytes,
-}
-
-pub enum ChunkPart {
-    Plain(Bytes),
-    /// The server has sent the whole encrypted chunk.
-    Whole(Bytes),
-}
-
 impl Content {
-    /// Encrypts at most one chunk, and uploads it unless it fits into the write request.
-    pub async fn new_piece(&self, offset: u64, plain: Bytes) -> Result<SealedPiece, CallError> {
-        let len = plain.len() as u32;
-        let content = self.encrypt(plain).await.map_err(|reason| CallError::Unsendable { reason })?;
-        let mut piece = inline_piece(&content, offset, len, 0);
-        if content.sealed.len() <= self.inline_bytes() + SEALED_OVERHEAD_BYTES {
-            return Ok(SealedPiece { piece, hash: content.hash, payload: content.sealed });
-        }
-        piece.source = Source::Chunk(self.upload_chunk(&content, &self.context.wait_limit()).await?);
-        Ok(SealedPiece { piece, hash: content.hash, payload: Bytes::new() })
-    }
-
     /// The most content that travels inside a write request instead of as a chunk.
     pub fn inline_bytes(&self) -> usize {
         if self.context.identity.volatile { VOLATILE_INLINE_BYTES } else { INLINE_BYTES }
     }
 
     /// Starts to encrypt at most one chunk. The error is the reason.
-    pub fn encrypt(&self, plain: Bytes) -> impl Future<Output = Result<SealedContent, String>> + use<> {
+    fn encrypt(&self, plain: Bytes) -> impl Future<Output = Result<SealedContent, String>> + use<> {
         let context = Arc::clone(&self.context);
         run_cipher(plain.len(), move || context.identity.keys.seal_content(&plain))
     }
@@ -90,45 +73,6 @@ impl Content {
         let context = Arc::clone(&self.context);
         run_cipher(sealed.len().max(len as usize), move || context.identity.keys.open_content(&key, &hash, &sealed))
             .await
-    }
-
-    /// Downloads only the blocks that hold `len` plain bytes of a chunk. `None` if that needs the whole chunk. `on_reply`
-    /// gets the start and the size of each download of blocks.
-    pub async fn read_blocks(
-        &self,
-        (name, key, from, len): (&ChunkName, &WrappedKey, u32, u32),
-        reader: Option<Reader>,
-        wait_limit: &WaitLimit,
-        on_reply: impl Fn(Instant, usize),
-    ) -> Result<Option<ChunkPart>, CallError> {
-        let Ok(key) = self.context.identity.keys.unwrap(&name.hash, key) else { return Ok(None) };
-        let range = from as usize..from as usize + len as usize;
-        let encodings = || lock(&self.downloader.encodings);
-        let mut known = encodings().of_chunks.get(name).cloned();
-        loop {
-            let blocks =
-                known.as_ref().map_or_else(|| encodings().guess_blocks(reader, &range), |it| it.blocks(&range));
-            let Some(blocks) = blocks else { return Ok(None) };
-            if reader.is_some() {
-                self.context.counters.waits.fetch_add(1, Ordering::Relaxed);
-            }
-            let started = Instant::now();
-            let excerpt = match download_blocks(&self.downloader, name, blocks, wait_limit).await? {
-                Some(Partial::Blocks(excerpt)) => excerpt,
-                Some(Partial::Whole(sealed)) => return Ok(Some(ChunkPart::Whole(sealed))),
-                None => return Ok(None),
-            };
-            on_reply(started, blocks.runs(SEALED_MAX_BYTES).iter().map(Range::len).sum());
-            let Some(encoding) = known.clone().or_else(|| excerpt.encoding(&key)) else { return Ok(None) };
-            if known.is_none() {
-                encodings().of_chunks.put(*name, encoding.clone());
-                encodings().of_readers.put(reader, encoding.clone());
-            }
-            let plain = excerpt.open(&key, &encoding, &range);
-            if plain.is_some() || known.replace(encoding).is_some() {
-                return Ok(plain.map(ChunkPart::Plain));
-            }
-        }
     }
 
     /// [`Content::encrypt`] on the calling thread, for small content.
@@ -161,7 +105,7 @@ impl Content {
         self.uploader.take_copy(name);
     }
 
-    /// How many concurrent chunk uploads fill the link, from 2 to [`crate::UPLOADS_MOST`].
+    /// How many concurrent chunk uploads fill the link, at least 2.
     pub fn uploads_at_once(&self) -> usize {
         self.uploader.uploads_at_once()
     }
@@ -184,11 +128,6 @@ impl Content {
         }
     }
 
-    /// [`Content::prepare_transfer`] for a writer that knows no size in advance: a large write queues many chunks at once.
-    pub fn prepare_queued_uploads(&self) {
-        self.prepare_transfer(proto::log::Topic::Chunks, self.uploader.bytes_in_flight());
-    }
-
     /// Downloads a sealed chunk and verifies its hash. Without a `reader`, it has the priority of read-ahead.
     /// Concurrent downloads of one chunk share a request, and the bytes in flight are bounded.
     pub async fn download(
@@ -197,22 +136,11 @@ impl Content {
         reader: Option<Reader>,
         wait_limit: &WaitLimit,
     ) -> Result<Bytes, CallError> {
-        let started = self.downloader.download(std::slice::from_ref(chunk), reader).pop();
-        self.downloaded(started.ok_or(CallError::Closed)?, wait_limit).await
-    }
-
-    /// Begins to download several chunks, in as few records as they fit in.
-    pub fn download_all(&self, chunks: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
-        self.downloader.download(chunks, reader)
-    }
-
-    /// Moves the queued downloads of these chunks before read-ahead, because `reader` now waits for them.
-    pub fn hurry(&self, chunks: &[ChunkName], reader: Reader) {
-        self.downloader.prioritize(chunks, reader);
+        self.downloaded(self.downloader.download((*chunk).into(), reader, false), wait_limit).await
     }
 
     /// Waits for a download's sealed content.
-    pub async fn downloaded(&self, download: Download, wait_limit: &WaitLimit) -> Result<Bytes, CallError> {
+    async fn downloaded(&self, download: Download, wait_limit: &WaitLimit) -> Result<Bytes, CallError> {
         wait_limit.wait_for_content(download.done(), || self.download_progress()).await?
     }
 
@@ -264,9 +192,11 @@ impl Content {
         self.bandwidth.up.ticks() + self.downloader.throttle_ticks()
     }
 
+    /// The most bytes that are worth requesting ahead of a program: enough to keep the link busy.
     pub fn max_read_ahead_bytes(&self) -> u64 {
         let rate = self.bandwidth.down.rate();
-        rate.map_or(u64::MAX, |rate| rate.saturating_mul(READ_AHEAD_SECONDS).max(CHUNK_BYTES as u64))
+        let limit = rate.map_or(u64::MAX, |rate| rate.saturating_mul(READ_AHEAD_SECONDS).max(CHUNK_BYTES as u64));
+        limit.min(2 * self.downloader.window_bytes())
     }
 
     /// Holds a new upload back during a replay, for a slow server, and while a checkpoint would free space for its copy.

@@ -149,6 +149,8 @@ pub(crate) struct Core<W> {
     pub round_trips: Option<RoundTrips>,
     /// See [`super::Requests::skip_recalls`].
     pub skips_recalls: bool,
+    /// See [`crate::Client::read_as_of_loan`].
+    pub lender: Option<SessionId>,
     /// See [`crate::Start::is_eager`].
     pub is_eager: bool,
     /// See [`super::Requests::pin`].
@@ -176,6 +178,7 @@ impl<W: Waiter> Core<W> {
             incomplete: IncompleteFiles::default(),
             round_trips: None,
             skips_recalls: false,
+            lender: None,
             is_eager: false,
             pinned: None,
             alarm: Alarm::new(u64::MAX),

@@ -143,7 +143,7 @@ fn find_host(login: &Login) -> anyhow::Result<Option<(Guest, Loan)>> {
         // A helper has the timeout once for Kafka, and once for the server.
         match receive_loan(&channel, 2 * login.timeout + STALL_TIMEOUT) {
             Ok(loan) => {
-                own.start(loan.ticket.done.volatile, loan.round_trip * guest::ROUND_TRIPS_TO_CONNECT);
+                own.start_as_guest(loan.ticket.done.volatile, loan.round_trip);
                 return Ok(Guest::start(channel, Some(own), &loan).map(|guest| (guest, loan)));
             }
             // Another attempt would count as another guess.

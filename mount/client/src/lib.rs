@@ -50,7 +50,7 @@ mod types;
 pub use account::{Account, suspension};
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
 pub use auth::{KnownKeys, ShareKey, Subject, changed_key, state_dir, try_login};
-pub use chunks::{Download, Reader, UPLOADS_MOST};
+pub use chunks::Reader;
 pub use context::{RequestTimes, without_numbers};
 pub use core::RoundTrips;
 pub use durability::{Durability, LossMark, LostChanges, Unconfirmed};
@@ -65,15 +65,15 @@ pub use recovery::{BufferedWrite, Recovery};
 pub use reservations::{Quota, Reservation, Spares};
 pub use session::{FirstResponse, Handles, OpenInode, Request, Requests, Submitted, WriteAccess};
 pub use types::{
-    AccountError, CallError, ClientConfig, ClientStatus, ConnectError, Counters, Interrupt, JournalConfig,
-    JournalStatus, LastFault, Loan, PendingChange, Reply, RequestOptions, Secret, SessionPosition, Start,
-    UsedDelegations, WaitLimit, describe, describe_inode, reply,
+    AccountError, CallError, ClientConfig, ClientStatus, ConnectError, Counters, FlushedSessions, Interrupt,
+    JournalConfig, JournalStatus, LastFault, Loan, PendingChange, Reply, RequestOptions, Secret, SessionPosition,
+    Start, UsedDelegations, WaitLimit, describe, describe_inode, reply,
 };
 
 use connection::Connection;
 use content::Content;
 use journal::NameIndex;
-use proto::message::Role;
+use proto::message::{Mark, Role};
 use proto::{Ino, NamespaceId, Time};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -87,6 +87,8 @@ pub struct Client {
     inner: Arc<Connection>,
     /// Set in the client of a share.
     home: Option<Arc<Client>>,
+    /// From the loan, if the client has borrowed its login.
+    flushed: Arc<FlushedSessions>,
 }
 
 impl Client {
@@ -116,18 +118,26 @@ impl Client {
     }
 
     async fn connect_checked(
-        Start { config, loan, is_eager }: Start,
+        Start { config, mut loan, is_eager }: Start,
         check: impl FnOnce(&mut auth::LoggedIn) -> anyhow::Result<()>,
     ) -> Result<Client, ConnectError> {
         let started = Instant::now();
         Connection::prepare(&config).await;
+        let flushed = Arc::new(loan.as_mut().map(|loan| std::mem::take(&mut loan.flushed)).unwrap_or_default());
         let mut login = match loan {
             Some(loan) => loan.into(),
             None => auth::login(&config, config.timeout).await?,
         };
         check(&mut login)
             .map_err(|error| ConnectError::Keys { user: config.user.clone(), reason: error.to_string() })?;
-        Ok(Client { inner: Arc::new(Connection::open(config, login, None, is_eager, started).await?), home: None })
+        let inner = Arc::new(Connection::open(config, login, None, is_eager, started).await?);
+        Ok(Client { inner, home: None, flushed })
+    }
+
+    /// For a command that only reads: its reads recall no delegation from the mount that has lent the login. They
+    /// show all that this mount had changed before the loan, and may lack its later changes.
+    pub fn read_as_of_loan(&self) {
+        self.requests().set_lender(self.flushed.get(&self.namespace()).copied());
     }
 
     /// Opens a session in a share over this client's Kafka connections. Close it before this client.
@@ -135,6 +145,13 @@ impl Client {
     /// After a revocation its calls fail with [`CallError::ShutOut`], until the user is a member again.
     pub async fn open_share(&self, share: NamespaceId, journal: Option<JournalConfig>) -> Result<Client, AccountError> {
         self.open_share_with(share, ClientConfig { journal, ..self.inner.context.config.clone() }).await
+    }
+
+    /// Opens a session that shows this namespace at `mark`, over this client's Kafka connections.
+    pub async fn at(&self, mark: Mark) -> Result<Client, AccountError> {
+        let past = self.home().open_beside(self.namespace(), self.sibling_config(), true).await?;
+        past.requests().pin(mark);
+        Ok(past)
     }
 
     /// Opens another session for the same user and namespace, without a journal.
@@ -264,10 +281,18 @@ impl Client {
     }
 
     async fn open_share_with(&self, share: NamespaceId, config: ClientConfig) -> Result<Client, AccountError> {
-        let login = self.inner.account.share_login(share).await?;
-        let is_eager = self.inner.context.is_eager;
+        self.open_beside(share, config, self.inner.context.is_eager).await
+    }
+
+    async fn open_beside(&self, of: NamespaceId, config: ClientConfig, is_eager: bool) -> Result<Client, AccountError> {
+        let login = self.inner.account.share_login(of).await?;
         let connection = Connection::open(config, login, Some(&self.inner), is_eager, Instant::now()).await?;
-        Ok(Client { inner: Arc::new(connection), home: Some(Arc::new(self.clone())) })
+        let client =
+            Client { inner: Arc::new(connection), home: Some(Arc::new(self.clone())), flushed: self.flushed.clone() };
+        if self.requests().has_lender() {
+            client.read_as_of_loan();
+        }
+        Ok(client)
     }
 
     fn sibling_config(&self) -> ClientConfig {

@@ -7,7 +7,7 @@ mod request;
 mod status;
 mod timeout;
 
-pub use config::{ClientConfig, JournalConfig, Loan, Secret, Start};
+pub use config::{ClientConfig, FlushedSessions, JournalConfig, Loan, Secret, Start};
 pub use error::{AccountError, CallError, ConnectError};
 pub use request::{MAX_WAITING, Reply, RequestOptions, SessionPosition, UsedDelegations};
 pub use status::{ClientStatus, Counters, JournalStatus, LastFault, PendingChange, describe, describe_inode};

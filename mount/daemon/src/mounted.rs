@@ -125,7 +125,7 @@ impl Mounted {
             // Unprivileged users may not set it, and rely on the mount's own read-ahead.
             tracing::debug!("{error}");
         }
-        let follow_link = read_ahead::follow_link(identity.clone(), volumes.root().files().watch_thin_link());
+        let follow_link = std::future::ready(read_ahead::follow_link(&identity, volumes.root().clone())).try_flatten();
         tokio::spawn(follow_link.unwrap_or_else(|error| tracing::debug!("cannot adapt the read-ahead: {error}")));
         let (ended, session_end) = oneshot::channel();
         let joining = std::thread::Builder::new()

@@ -16,7 +16,6 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
 use kfs_base::escape::quoted;
 use kfs_client::connect::{Login, SavedLogin};
-use kfs_client::lending::Host;
 pub use kfs_client::state_dir as journal_dir;
 use kfs_client::{CallError, Client, ConnectError, JournalConfig};
 use kfs_config::{Config, Options};
@@ -529,7 +528,7 @@ fn serve(
                     .as_ref()
                     .map(|dir| dir.join(format!("{}-{}", client.now().secs, std::process::id()))),
             };
-            let host = Host::new(volumes.home().clone(), prepared.journals.clone());
+            let host = volumes.host(prepared.journals.clone());
             host.offer(&prepared.login);
             let services = MountServices { volumes, notify, takeover, host };
             let (source, dir) = (&prepared.source.text, &prepared.dir);

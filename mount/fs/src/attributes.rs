@@ -4,8 +4,6 @@ mod privileges;
 mod truncate;
 mod xattrs;
 
-pub use xattrs::is_listed;
-
 use crate::context::Context;
 use crate::error::FsError;
 use crate::kernel::KernelCache;
@@ -14,8 +12,9 @@ use crate::saves::Saves;
 use crate::stats::{Stat, Stats};
 use crate::volume::Volume;
 use crate::write::Writer;
+use bytes::Bytes;
 use kfs_client::WaitLimit;
-use proto::message::{Attr, AttrChange, Upload};
+use proto::message::{AclKind, Attr, AttrChange, Upload};
 use proto::{Ino, Time};
 use std::pin::pin;
 use std::sync::Arc;
@@ -58,6 +57,21 @@ impl Attributes {
         let ino = self.kernel.ino(ino);
         let request = pin!(self.stats.resolve_stat(|| self.meta.attr(ino, timeout), timeout));
         self.context.or_stale(request, || self.stats.stale_stat(ino).map(Ok)).await
+    }
+
+    /// The attributes as the server stores them.
+    pub async fn stored(&self, ino: u64, timeout: &WaitLimit) -> Result<Attr, FsError> {
+        self.meta.attr(self.kernel.ino(ino), timeout).await
+    }
+
+    /// [`Attributes::stored`] with the owners and modes that this mount shows.
+    pub fn shown(&self, attr: &Attr) -> Stat {
+        self.stats.stored_stat(attr)
+    }
+
+    /// The ACL that this mount shows for these attributes, in the format of its extended attribute.
+    pub fn shown_acl(&self, attr: &Attr, which: AclKind) -> Result<Bytes, FsError> {
+        self.stats.shown_acl(attr, which)
     }
 
     /// The root directory's attributes, or the last known values while the server is unreachable. Programs such as

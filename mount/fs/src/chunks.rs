@@ -1,96 +1,64 @@
-//! Provides decrypted chunks from memory, the disk cache or the server.
+//! Connects a volume to the client's chunk reader, with the mount's memory cache and disk cache.
 //!
-//! Chunks are immutable, so nothing here needs a lease or an invalidation.
+//! A file larger than half the memory cache is *streamed*: its chunks are not kept after a sequential read or write.
+//! They would evict everything else, including the file's own start, and the kernel caches the pages anyway.
 
-mod blocks;
-mod heads;
-mod load;
 mod merge;
-mod rate;
-mod scattered;
 mod warm;
 
-pub use heads::MAX_HEAD_BYTES;
-pub use load::READ_AHEAD_BYTES;
-pub use rate::LinkRate;
-
-use crate::context::{Context, Extent};
-use crate::metrics::MemoryCacheStatus;
-use blocks::Blocks;
+use crate::context::{Context, Part};
+use crate::disk_cache::DiskCache;
+use crate::metrics::{CacheReads, MemoryCacheStatus};
 use bytes::Bytes;
-use heads::Heads;
-use kfs_base::mutex::lock;
-use kfs_client::Reader;
-use load::MAX_PREFETCH_PAGES;
+use futures_util::future::BoxFuture;
+use kfs_client::content::{ChunkCache, ChunkReader, ChunkStore, Fetch};
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
-use rate::RateMeter;
-use scattered::Scattered;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
+use std::sync::Arc;
 
-/// The chunk cache and its downloads.
+/// The largest read-ahead window of a sequential reader. The client's download window limits it further.
+pub const READ_AHEAD_BYTES: u64 = 20 << 20;
+
 pub struct Chunks {
     context: Arc<Context>,
-    blocks: Arc<Blocks>,
-    prefetches: Arc<Semaphore>,
+    reader: Arc<ChunkReader>,
+    reads: Arc<CacheReads>,
     merges: Merges,
-    scattered: Scattered,
-    heads: Heads,
-    link: Arc<Link>,
-}
-
-/// The volumes of a mount share one link.
-#[derive(Default)]
-struct Link {
-    meter: Mutex<RateMeter>,
-    is_thin: watch::Sender<bool>,
 }
 
 impl Chunks {
     pub fn new(context: Arc<Context>, sibling: Option<&Chunks>) -> Chunks {
+        let config = context.config();
+        let cache = sibling.map_or_else(|| ChunkCache::new(config.cache_bytes), |other| other.cache().clone());
+        let disk = config.tier.clone().map(|disk| disk as Arc<dyn ChunkStore>);
         Chunks {
-            blocks: sibling
-                .map_or_else(|| Arc::new(Blocks::new(context.config().cache_bytes)), |other| other.blocks.clone()),
-            prefetches: Arc::new(Semaphore::new(MAX_PREFETCH_PAGES)),
+            reader: ChunkReader::new(context.client().content().clone(), cache, disk),
+            reads: sibling.map_or_else(Arc::default, |other| other.reads.clone()),
             merges: Merges::default(),
-            scattered: Scattered::new(),
-            heads: Heads::new(),
-            link: sibling.map_or_else(Arc::default, |other| other.link.clone()),
             context,
         }
     }
 
-    pub fn link_rate(&self) -> LinkRate {
-        lock(&self.link.meter).rate()
+    pub fn reader(&self) -> &Arc<ChunkReader> {
+        &self.reader
     }
 
-    pub fn watch_thin_link(&self) -> watch::Receiver<bool> {
-        self.link.is_thin.subscribe()
+    pub fn cache(&self) -> &Arc<ChunkCache> {
+        self.reader.cache()
     }
 
-    fn record_download(&self, started: Instant, bytes: usize) {
-        let round_trip = Duration::from_millis(self.context.client().health().trips().least_ms);
-        let connections = self.context.client().content().download_connections();
-        let mut meter = lock(&self.link.meter);
-        meter.record(started, Instant::now(), round_trip, bytes as u64, connections);
-        let is_thin = meter.rate().is_thin();
-        self.link.is_thin.send_if_modified(|was_thin| std::mem::replace(was_thin, is_thin) != is_thin);
-    }
-
-    /// Counts a download as a wait, unless it is read-ahead.
-    fn count_wait(&self, reader: Option<Reader>) {
-        if reader.is_some() {
-            self.context.client().requests().count_wait();
+    /// Starts to load these parts of a file, and counts the hits and misses of a waiting reader.
+    pub fn load(&self, parts: &[Part], fetch: &Fetch) {
+        let misses = self.reader.load(Part::extents(parts), fetch);
+        if fetch.reader.is_some() {
+            self.reads.count(Part::extents(parts).count() - misses, misses);
         }
     }
 
     /// The size of the memory cache.
     pub fn capacity_bytes(&self) -> usize {
-        self.blocks.limit()
+        self.cache().limit_bytes()
     }
 
     /// The size of the memory cache or of the disk cache, whichever is larger.
@@ -100,28 +68,19 @@ impl Chunks {
     }
 
     pub fn cache_status(&self) -> MemoryCacheStatus {
-        self.blocks.reads.status(self.capacity_bytes())
+        self.reads.status(self.capacity_bytes())
     }
 
     /// Whether a file of this size is too large to keep after sequential access.
     pub fn is_streamed(&self, size: u64) -> bool {
-        self.blocks.is_streamed(size)
-    }
-
-    /// Evicts an extent's chunk if the extent reaches the end of it.
-    pub fn evict_if_consumed(&self, extent: &Extent) {
-        self.blocks.evict_if_consumed(extent);
-    }
-
-    pub fn cache_chunk(&self, name: ChunkName, plain: Bytes) {
-        self.blocks.insert(name, plain);
+        size > READ_AHEAD_BYTES.max(self.capacity_bytes() as u64 / 2)
     }
 
     /// Caches the data that a reply carried along with its extents.
     pub fn cache_inline(&self, extents: &[StoredExtent], payload: &Bytes) {
         for extent in extents {
             if let Some(plain) = self.decrypt_inline(extent, payload) {
-                self.blocks.insert(extent.chunk, plain);
+                self.cache().insert(extent.chunk, plain);
             }
         }
     }
@@ -130,7 +89,7 @@ impl Chunks {
     /// reports the error.
     fn decrypt_inline(&self, extent: &StoredExtent, payload: &Bytes) -> Option<Bytes> {
         let (from, len) = extent.inline?;
-        if self.blocks.contains(&extent.chunk) {
+        if self.cache().whole(&extent.chunk).is_some() {
             return None;
         }
         let sealed = payload.get(from as usize..from.checked_add(len)? as usize)?;
@@ -140,5 +99,19 @@ impl Chunks {
         let plain = self.context.client().content().decrypt_now(&extent.key, &extent.chunk.hash, sealed).ok()?;
         self.context.keep_for_offline(extent.chunk.hash, sealed);
         Some(plain)
+    }
+}
+
+impl ChunkStore for DiskCache {
+    fn get<'a>(&'a self, name: &'a ChunkName) -> BoxFuture<'a, Option<Bytes>> {
+        Box::pin(self.get(name))
+    }
+
+    fn seen<'a>(&'a self, names: &'a [ChunkName]) -> BoxFuture<'a, Vec<bool>> {
+        Box::pin(self.seen(names))
+    }
+
+    fn put(&self, name: &ChunkName, sealed: &Bytes) {
+        self.put(name, sealed);
     }
 }

@@ -2,6 +2,7 @@
 //! refusal does not compile until it has an errno.
 
 use kfs_client::CallError;
+use kfs_client::content::ReadError;
 use proto::NameError;
 use proto::message::Refusal;
 use std::time::Duration;
@@ -54,6 +55,15 @@ pub enum FsError {
     HasMembers,
     #[error("unsupported flag")]
     BadFlags,
+}
+
+impl From<ReadError> for FsError {
+    fn from(error: ReadError) -> FsError {
+        match error {
+            ReadError::Call(error) => FsError::Call(error),
+            ReadError::Unreadable(reason) => FsError::Sealed { what: "content", reason },
+        }
+    }
 }
 
 impl FsError {

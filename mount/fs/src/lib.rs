@@ -57,7 +57,7 @@ pub use kernel::{Kernel, KernelInvalidation, Pages, ROOT};
 pub use locks::LockCall;
 pub use metrics::MemoryCacheStatus;
 pub use names::{Names, NewNode};
-pub use past::{PAST_TTL, Past, PastFile};
+pub use past::Past;
 pub use read::Seek;
 pub use stats::{Caller, Stat, acl_kind};
 pub use ttl::KernelTtl;
@@ -117,6 +117,18 @@ impl Fs {
             client.requests().record_times(times);
         }
         Ok(Fs::assemble(client, config, root, Some(self), generation))
+    }
+
+    /// [`Fs::open_beside`] for a client that is pinned to a mark of the namespace that `live` shows. It sends no request.
+    pub fn open_past(&self, client: Client, live: &Fs, generation: u64) -> Fs {
+        let config = FsConfig {
+            relatime: false,
+            merge_from: None,
+            bursts: false,
+            offline_reads: false,
+            ..live.config().clone()
+        };
+        Fs::assemble(client, config, live.inner.volume.stats.last_root_attr(), Some(self), generation)
     }
 
     fn assemble(client: Client, config: FsConfig, root: Attr, beside: Option<&Fs>, generation: u64) -> Fs {

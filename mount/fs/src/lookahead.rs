@@ -1,18 +1,24 @@
-//! Predicts what programs will read and prefetches it: listings, files and file ranges.
+//! Prefetches what three predictors expect programs to read. The predictors do no I/O and read no clock.
 //!
-//! Results go to the metadata and chunk caches. A failed prefetch is ignored; the real request reports the error.
+//! | Predictor | Predicts | Driver |
+//! |---|---|---|
+//! | `ranges/plan.rs` | The next bytes of an open file | `ranges.rs` |
+//! | `files/plan.rs` | The next files, and how much of each | `files.rs` |
+//! | `listings/plan.rs` | The next names and directories | `listings.rs` |
+//!
+//! All content goes through the client's download queue, behind the reads that programs wait for, and within the chunk
+//! cache's one budget. A failed prefetch is ignored; the real request reports the error.
 
 mod files;
-mod large;
 mod listings;
-mod prefetch;
+mod ranges;
 
-pub use prefetch::ReadPattern;
+pub use ranges::ReadPattern;
 
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, READ_AHEAD_BYTES};
 use crate::context::Context;
 use crate::error::FsError;
-use crate::meta::{Changes, Found, LookupOutcome, Meta};
+use crate::meta::{Found, LookupOutcome, Meta};
 use files::FilePrefetcher;
 use kfs_client::WaitLimit;
 use listings::ListingPrefetcher;
@@ -28,21 +34,24 @@ pub struct Lookahead {
     context: Arc<Context>,
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
-    changes: Arc<Changes>,
     listings: ListingPrefetcher,
     files: FilePrefetcher,
 }
 
 impl Lookahead {
-    pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>, changes: Arc<Changes>) -> Lookahead {
-        Lookahead {
-            listings: ListingPrefetcher::default(),
-            files: FilePrefetcher::default(),
-            context,
-            chunks,
-            meta,
-            changes,
-        }
+    pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
+        Lookahead { listings: ListingPrefetcher::default(), files: FilePrefetcher::default(), context, chunks, meta }
+    }
+
+    /// Whether a round trip takes longer than a few needless requests.
+    pub fn is_far(&self) -> bool {
+        self.context.client().health().trips().least_ms >= HIGH_LATENCY_MS
+    }
+
+    /// The most bytes to fetch ahead of a program, within its file and beyond.
+    fn read_ahead_limit(&self) -> u64 {
+        let affordable = self.context.client().content().max_read_ahead_bytes();
+        affordable.min(READ_AHEAD_BYTES).min(self.chunks.capacity_bytes() as u64 / 4)
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.

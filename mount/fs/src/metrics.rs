@@ -19,10 +19,13 @@ pub struct MemoryCacheStatus {
 }
 
 impl CacheReads {
-    pub fn count(&self, is_hit: bool) {
-        let (label, count) = if is_hit { ("hit", &self.hits) } else { ("miss", &self.misses) };
-        CACHE.add(label, 1);
-        count.fetch_add(1, Ordering::Relaxed);
+    pub fn count(&self, hits: usize, misses: usize) {
+        for (label, total, count) in [("hit", &self.hits, hits), ("miss", &self.misses, misses)] {
+            if count > 0 {
+                CACHE.add(label, count as u64);
+                total.fetch_add(count as u64, Ordering::Relaxed);
+            }
+        }
     }
 
     pub fn status(&self, max_bytes: usize) -> MemoryCacheStatus {

@@ -1,13 +1,13 @@
 //! Assembles file data: chunks from the extent map, zeros for holes, and this mount's unacknowledged writes on top.
 
 use crate::chunks::Chunks;
-use crate::context::{Context, Extent, Part};
+use crate::context::{Context, Part};
 use crate::error::FsError;
 use crate::lookahead::{Lookahead, ReadPattern};
 use crate::meta::{Changes, Mapped, Meta};
 use crate::write::{File, FileHandle, Writer};
 use bytes::{Bytes, BytesMut};
-use kfs_client::{Reader, WaitLimit, part};
+use kfs_client::{Reader, WaitLimit};
 use proto::planted::{Bug, planted};
 use std::pin::pin;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub enum Seek {
 
 impl Seek {
     /// Moves `at` from the start of `parts` to the first match, or to their end. Returns whether one matched.
-    pub(super) fn advance(self, at: &mut u64, parts: &[Part]) -> bool {
+    fn advance(self, at: &mut u64, parts: &[Part]) -> bool {
         for part in parts {
             *at += match (self, part) {
                 (Seek::Data, Part::Hole { len }) => *len,
@@ -102,36 +102,18 @@ impl FileReader {
         if len == 0 {
             return Ok(Bytes::new());
         }
-        let is_scattered = self.chunks.prefers_parts(size, &parts, len) && pattern.is_jump(offset, len as u64);
-        let head = self.lookahead.head_extent(ino, size, offset + len as u64).filter(|head| {
-            // The cached extent map may be of another version than `parts`.
-            let expected = Extent { chunk_from: offset as u32, len: len as u32, ..head.clone() };
-            overlay.is_empty() && parts == [Part::Data(expected)]
-        });
-        if !is_scattered && head.is_none() {
-            self.chunks.load_all(&parts, Some(number));
-        }
-        if !self.context.serves_stale() {
-            self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
-        }
-        if let Some(extent) = head {
-            let (from, len) = (offset as u32, len as u32);
-            // Boxed to keep the future of every other read small.
-            match Box::pin(self.chunks.head(&extent, from + len, timeout)).await? {
-                Some(head) => return slice(&head, from, len),
-                None => self.chunks.load_all(&parts, Some(number)),
-            }
-        }
+        let fetch = self.lookahead.start_read(ino, (number, pattern), offset..offset + len as u64, size, &parts);
+        let read = |extent| self.chunks.reader().read(extent, &fetch, timeout);
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
-            return self.data(extent, number, is_scattered, timeout).await;
+            return Ok(read(extent).await?);
         }
         let mut out = BytesMut::with_capacity(len);
         for part in &parts {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
-                Part::Data(extent) => out.extend_from_slice(&self.data(extent, number, is_scattered, timeout).await?),
+                Part::Data(extent) => out.extend_from_slice(&read(extent).await?),
             }
         }
         out.resize(len, 0);
@@ -166,23 +148,6 @@ impl FileReader {
             }
         }
         Ok(None)
-    }
-
-    pub async fn data(
-        &self,
-        extent: &Extent,
-        reader: Reader,
-        is_scattered: bool,
-        timeout: &WaitLimit,
-    ) -> Result<Bytes, FsError> {
-        if is_scattered {
-            // Boxed to keep the future of every other read small.
-            if let Some(data) = Box::pin(self.chunks.read_part(extent, reader, timeout)).await? {
-                return Ok(data);
-            }
-            self.chunks.load_all(&[Part::Data(extent.clone())], Some(reader));
-        }
-        slice(&self.chunks.block(extent, Some(reader), timeout).await?, extent.chunk_from, extent.len)
     }
 
     async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &WaitLimit) -> Result<Located, FsError> {
@@ -290,12 +255,4 @@ fn fully_buffered(
         }
         _ => None,
     }
-}
-
-fn slice(block: &Bytes, from: u32, len: u32) -> Result<Bytes, FsError> {
-    part(block, from, len).ok_or_else(|| {
-        let reason =
-            format!("the chunk has {} bytes, but the extent needs {}", block.len(), u64::from(from) + u64::from(len));
-        FsError::Sealed { what: "content", reason }
-    })
 }

@@ -52,7 +52,7 @@ impl Volume {
             changes.clone(),
             sibling,
         ));
-        let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone(), changes.clone()));
+        let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
         let locks = Arc::new(Locks::new(context.clone(), kernel.clone(), changes.clone(), writer.clone()));
         let reader = Arc::new(FileReader::new(
             context.clone(),

@@ -34,7 +34,6 @@ use crate::meta::{Changes, Meta};
 use budget::Budget;
 use std::sync::{Arc, Mutex};
 use tokio::sync::futures::Notified;
-use upload::UploadSlots;
 use writeback::DirtyFiles;
 
 /// The write-back state of one volume.
@@ -47,7 +46,6 @@ pub struct Writer {
     files: Arc<OpenFiles>,
     budget: Budget,
     dirty_files: Mutex<DirtyFiles>,
-    uploads: UploadSlots,
 }
 
 impl Writer {
@@ -63,7 +61,6 @@ impl Writer {
             files: Arc::new(OpenFiles::new(context.clone(), kernel.clone())),
             budget: sibling.map_or_else(|| Budget::new(context.config().dirty_bytes), |other| other.budget.sibling()),
             dirty_files: Mutex::default(),
-            uploads: UploadSlots::default(),
             context,
             kernel,
             chunks,

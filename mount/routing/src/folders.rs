@@ -14,7 +14,7 @@ use kfs_client::WaitLimit;
 use kfs_engines::history::is_internal;
 use kfs_engines::remote::place::{is_folder, is_link_target, is_own, is_visible, link_target};
 use kfs_fs::error::FsError;
-use kfs_fs::{DirEntry, MAX_PATH_DIRS, Past, ROOT, Stat};
+use kfs_fs::{DirEntry, Fs, MAX_PATH_DIRS, ROOT, Stat};
 use listing::LastListing;
 use lru::LruCache;
 use proto::message::{Attr, FileKind, Folder, ShareInfo};
@@ -88,14 +88,14 @@ impl Folders {
     /// The share that an entry of the home's past shows as a directory.
     pub async fn share_in_past(
         &self,
-        past: &Past<'_>,
+        past: &Fs,
         attr: &Attr,
         timeout: &WaitLimit,
     ) -> Result<Option<NamespaceId>, FsError> {
         if !self.may_be_folder(attr) {
             return Ok(None);
         }
-        self.share_of(attr, &past.readlink(attr.ino).await?, true, timeout).await
+        self.share_of(attr, &past.names().readlink(attr.ino.0, timeout).await?, true, timeout).await
     }
 
     /// A folder's attributes, if its share need not be opened for them: during an outage, or right after the thread

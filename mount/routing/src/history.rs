@@ -1,18 +1,20 @@
 //! Serves `.kfs-history`, the unlisted directory that shows its parent's past.
 //!
-//! A *view* is the tree below one entry of `.kfs-history`. It has no session and no lease, so the server checks the
-//! mark and the user's access for every open, and for other calls after [`PAST_TTL`].
+//! A *view* is the tree below one entry of `.kfs-history`. The filesystem of its mark serves it, under other inode
+//! numbers. The attributes of its top come from the live session, so listing the entries opens no filesystem.
 
 mod names;
 mod original;
+mod trees;
 mod views;
 
 pub use names::pin_share;
+pub(crate) use trees::Trees;
 pub use views::is_past;
 
 use super::folders::{Folders, hide_link_count};
 use super::router::Entry;
-use super::volumes::Volumes;
+use super::volumes::{SETID_BITS, Volumes};
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
@@ -20,25 +22,24 @@ use kfs_base::bytes_lru::BytesLru;
 use kfs_base::mutex::lock;
 use kfs_client::{CallError, WaitLimit};
 use kfs_fs::error::FsError;
-use kfs_fs::{DirEntry, Fs, PAST_TTL, Past, PastFile, Seek, Stat};
+use kfs_fs::{DirEntry, Fs, OpenHow, ROOT, Seek, Stat, acl_kind};
 use names::{Names, Sources};
 use original::Original;
-use proto::message::{Attr, Cursor, FileKind, Refusal};
+use proto::message::{Attr, Cursor, FileKind, Mark, Refusal, Rights};
 use proto::{Ino, Name, NamespaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::Instant;
+use trees::Watch;
 use views::{SharePart, View, Views};
 
 pub const HISTORY_DIR: &[u8] = b".kfs-history";
 
-const ATTRS_BYTES: usize = 4 << 20;
+/// How long the kernel caches names in a view.
+const PAST_TTL: Duration = Duration::from_secs(1);
+const TOPS_BYTES: usize = 4 << 20;
 /// Names that a listing resolves at once.
-const RESOLVE_BATCH: usize = 32;
-/// The first handle number for history. Downloads tell readers apart by handle, so these must not collide with the
-/// handles of live files.
-const FIRST_HANDLE: u64 = 1 << 62;
+const RESOLVE_BATCH: usize = 64;
 /// The lowest `st_ino` of a past file. They use the upper half of the numbers that JavaScript represents exactly.
 const FIRST_VERSION_NUMBER: u64 = 1 << 52;
 
@@ -47,23 +48,19 @@ pub struct HistoryDirs {
     folders: Arc<Folders>,
     views: Mutex<Views>,
     names: Names,
-    /// Cached attributes by inode number, with the time of the reply.
-    attrs: Mutex<BytesLru<u64, (Attr, Instant)>>,
+    trees: Arc<Trees>,
+    /// The attributes of the views' tops, by inode number.
+    tops: Mutex<BytesLru<u64, (Attr, Watch)>>,
     handles: Mutex<HashMap<u64, (Arc<View>, Handle)>>,
     next_handle: AtomicU64,
 }
 
 #[derive(Clone)]
 enum Handle {
-    File(Arc<tokio::sync::Mutex<PastFile>>),
-    Dir(Option<Arc<Page>>),
-}
-
-struct Page {
-    after: u64,
-    entries: Vec<DirEntry>,
-    is_last: bool,
-    fetched: Instant,
+    File(Fs, u64),
+    Dir(Fs, u64),
+    /// `.kfs-history` itself, with its entries once they are listed.
+    States(Option<Arc<[DirEntry]>>),
 }
 
 /// An inode in `.kfs-history`, resolved for one call.
@@ -71,21 +68,22 @@ struct Node<'a> {
     view: Arc<View>,
     ino: Ino,
     live: Fs,
-    /// The tree at the inode's mark; `None` for `.kfs-history` itself.
-    past: Option<Past<'a>>,
+    /// The live filesystem whose history has the inode, and its mark. `None` for `.kfs-history` itself.
+    source: Option<(Fs, Mark, Watch)>,
     timeout: &'a WaitLimit,
 }
 
 impl HistoryDirs {
     pub fn new(volumes: Arc<Volumes>, folders: Arc<Folders>) -> HistoryDirs {
         HistoryDirs {
+            trees: Trees::new(volumes.clone()),
             volumes,
             folders,
             views: Mutex::default(),
             names: Names::default(),
-            attrs: Mutex::new(BytesLru::new(ATTRS_BYTES)),
+            tops: Mutex::new(BytesLru::new(TOPS_BYTES)),
             handles: Mutex::default(),
-            next_handle: AtomicU64::new(FIRST_HANDLE),
+            next_handle: AtomicU64::new(1),
         }
     }
 
@@ -102,15 +100,14 @@ impl HistoryDirs {
 
     pub async fn lookup(&self, dir: u64, name: &[u8], tid: u32, timeout: &WaitLimit) -> Result<Entry, FsError> {
         let dir = self.node(dir, timeout).await?;
-        let Some(past) = &dir.past else {
+        if dir.source.is_none() {
             return Ok(Entry {
                 stat: self.enter(&dir, &String::from_utf8_lossy(name), Some(tid)).await?,
                 ..Entry::default()
             });
-        };
-        let name = Name::new(name)?;
-        let attr = past.lookup(dir.ino, name.clone()).await?;
-        let stat = self.child(&dir, &name, attr).await?;
+        }
+        let past = self.tree(&dir).await?;
+        let stat = self.child(&dir, &past, name, past.names().lookup(dir.ino.0, name, timeout).await?).await?;
         Ok(Entry { attr_ttl: past_attr_ttl(&stat, PAST_TTL), stat: Some(stat), name_ttl: PAST_TTL })
     }
 
@@ -135,7 +132,7 @@ impl HistoryDirs {
             let uid = if owners.keep_numbers { live.uid } else { owners.uid };
             return Ok((Stat { ino: number, mode: 0o500, uid, nlink: 1, covering: None, ..live }, Duration::ZERO));
         };
-        let mut stat = self.stat(&node, number, &self.attr(&node, number).await?)?;
+        let mut stat = node.shown(number, node.source()?.0.attributes().shown(&self.attr(&node, number).await?));
         if node.ino != state.root {
             return Ok((stat, PAST_TTL));
         }
@@ -147,54 +144,74 @@ impl HistoryDirs {
 
     pub async fn readlink(&self, number: u64, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
-        node.past()?.readlink(node.ino).await
+        self.tree(&node).await?.names().readlink(node.ino.0, timeout).await
     }
 
+    /// Files have no capabilities here; see [`Node::shown`].
     pub async fn getxattr(&self, number: u64, name: &[u8], timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
-        node.past.as_ref().ok_or(FsError::NoAttribute)?.getxattr(&self.attr(&node, number).await?, name).await
+        let Some((source, ..)) = &node.source else { return Err(FsError::NoAttribute) };
+        let attr = self.attr(&node, number).await?;
+        match acl_kind(name) {
+            Some(which) => source.attributes().shown_acl(&attr, which),
+            None if !attr.has_xattrs || name == Rights::CAPABILITY => Err(FsError::NoAttribute),
+            None => self.tree(&node).await?.attributes().getxattr(node.ino.0, name, timeout).await,
+        }
     }
 
     pub async fn listxattr(&self, number: u64, trusted: bool, timeout: &WaitLimit) -> Result<Bytes, FsError> {
         let node = self.node(number, timeout).await?;
-        let Some(past) = &node.past else { return Ok(Bytes::new()) };
-        past.listxattr(&self.attr(&node, number).await?, trusted).await
+        let has_any = |attr: Attr| attr.has_xattrs || attr.rights.is_some();
+        if node.source.is_none() || !has_any(self.attr(&node, number).await?) {
+            return Ok(Bytes::new());
+        }
+        let names = self.tree(&node).await?.attributes().listxattr(node.ino.0, trusted, timeout).await?;
+        let shown =
+            names.split_inclusive(|byte| *byte == 0).filter(|name| name[..name.len() - 1] != *Rights::CAPABILITY);
+        Ok(shown.flatten().copied().collect())
     }
 
     pub async fn open(&self, number: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
         let node = self.node(number, timeout).await?;
-        let file = node.past()?.open(node.ino, 0).await?;
-        Ok(self.add_handle(node.view, Handle::File(Arc::new(file.into()))))
+        let past = self.tree(&node).await?;
+        let opened = past.files().open_as(node.ino.0, OpenHow { append: false, reads: true }, timeout).await?;
+        Ok(self.add_handle(node.view, Handle::File(past, opened.handle)))
     }
 
     pub async fn opendir(&self, number: u64, timeout: &WaitLimit) -> Result<u64, FsError> {
-        Ok(self.add_handle(self.node(number, timeout).await?.view, Handle::Dir(None)))
+        let node = self.node(number, timeout).await?;
+        if node.source.is_none() {
+            return Ok(self.add_handle(node.view, Handle::States(None)));
+        }
+        let past = self.tree(&node).await?;
+        let handle = past.directories().opendir(node.ino.0);
+        Ok(self.add_handle(node.view, Handle::Dir(past, handle)))
     }
 
     pub fn release(&self, handle: u64) {
-        lock(&self.handles).remove(&handle);
+        let released = lock(&self.handles).remove(&handle);
+        // Closing a handle that has only read cannot fail.
+        let _ = match released {
+            Some((_, Handle::File(past, handle))) => past.files().release(handle),
+            Some((_, Handle::Dir(past, handle))) => past.directories().releasedir(handle),
+            _ => Ok(()),
+        };
     }
 
-    pub async fn read(
-        &self,
-        (number, handle): (u64, u64),
-        offset: u64,
-        len: u32,
-        timeout: &WaitLimit,
-    ) -> Result<Bytes, FsError> {
-        let mut file = self.file(handle, timeout).await?;
-        self.node(number, timeout).await?.past()?.read(&mut file, handle, offset, len).await
+    pub async fn read(&self, file: (u64, u64), offset: u64, len: u32, timeout: &WaitLimit) -> Result<Bytes, FsError> {
+        let (past, handle) = self.file(file, timeout).await?;
+        past.files().read(handle, offset, len, timeout).await
     }
 
     pub async fn seek(
         &self,
-        (number, handle): (u64, u64),
-        offset: u64,
+        file: (u64, u64),
+        at: u64,
         what: Seek,
         timeout: &WaitLimit,
     ) -> Result<Option<u64>, FsError> {
-        let mut file = self.file(handle, timeout).await?;
-        self.node(number, timeout).await?.past()?.seek(&mut file, offset, what).await
+        let (past, handle) = self.file(file, timeout).await?;
+        past.files().seek(handle, at, what, timeout).await
     }
 
     pub async fn readdir(
@@ -204,12 +221,12 @@ impl HistoryDirs {
         timeout: &WaitLimit,
     ) -> Result<Vec<DirEntry>, FsError> {
         let dir = self.node(number, timeout).await?;
-        let after = if offset < Cursor::FIRST { 0 } else { offset };
-        let page = match self.handle(handle)? {
-            Handle::Dir(Some(page)) if offset > 0 && page.continues(after) => page,
-            _ => Arc::new(self.fetch_page(&dir, after).await?),
+        let states = match self.handle(handle)? {
+            Handle::Dir(_, handle) => return self.list_past(&dir, (number, handle), offset).await,
+            Handle::States(Some(states)) if offset > 0 => states,
+            _ => self.list_states(&dir).await?.into(),
         };
-        lock(&self.handles).entry(handle).and_modify(|(_, open)| *open = Handle::Dir(Some(page.clone())));
+        lock(&self.handles).entry(handle).and_modify(|(_, open)| *open = Handle::States(Some(states.clone())));
         let dot = |(name, offset): (&str, u64)| DirEntry {
             name: name.into(),
             ino: number,
@@ -218,7 +235,7 @@ impl HistoryDirs {
             stat: None,
         };
         let dots = [(".", 1), ("..", 2)].map(dot);
-        Ok(dots.iter().chain(&page.entries).filter(|entry| entry.offset > offset).cloned().collect())
+        Ok(dots.iter().chain(&*states).filter(|entry| entry.offset > offset).cloned().collect())
     }
 
     /// How long the kernel may cache the entries of a listing.
@@ -227,35 +244,33 @@ impl HistoryDirs {
         if has_state { PAST_TTL } else { Duration::ZERO }
     }
 
-    async fn fetch_page(&self, dir: &Node<'_>, after: u64) -> Result<Page, FsError> {
-        let entry = |name: &Name, stat: Stat| DirEntry {
-            name: name.as_bytes().to_vec(),
-            ino: stat.ino,
-            kind: stat.kind,
-            offset: Cursor::of(name).hash,
-            stat: Some(stat),
-        };
-        let (mut entries, mut is_last) = (Vec::new(), true);
-        if let Some(past) = &dir.past {
-            let listing = past.list(dir.ino, after).await?;
-            is_last = listing.end;
-            for listed in listing.entries {
-                entries.push(entry(&listed.name, self.child(dir, &listed.name, listed.attr).await?));
+    async fn list_past(&self, dir: &Node<'_>, (number, handle): (u64, u64), at: u64) -> Result<Vec<DirEntry>, FsError> {
+        let past = self.tree(dir).await?;
+        let mut entries = past.directories().readdir(handle, at, true, dir.timeout).await?;
+        for entry in &mut entries {
+            entry.ino = number;
+            if let Some(stat) = entry.stat.take() {
+                let stat = self.child(dir, &past, &entry.name, stat).await?;
+                (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
             }
-        } else {
-            let mut names = Vec::new();
-            for text in self.sources(dir).await?.list(dir.timeout).await? {
-                let name = Name::new(text.as_bytes()).ok().filter(|name| Cursor::of(name).hash > after);
-                names.extend(name.map(|name| (name, text)));
-            }
-            for batch in names.chunks(RESOLVE_BATCH) {
-                let stats = try_join_all(batch.iter().map(|(_, text)| self.enter(dir, text, None))).await?;
-                entries.extend(batch.iter().zip(stats).filter_map(|((name, _), stat)| Some(entry(name, stat?))));
-                dir.timeout.renew();
-            }
-            entries.sort_by_key(|entry| entry.offset);
         }
-        Ok(Page { after, entries, is_last, fetched: Instant::now() })
+        Ok(entries)
+    }
+
+    async fn list_states(&self, dir: &Node<'_>) -> Result<Vec<DirEntry>, FsError> {
+        let entry = |name: &String, stat: Option<Stat>| {
+            let (offset, stat) = (Cursor::of(&Name::new(name.as_bytes()).ok()?).hash, stat?);
+            Some(DirEntry { name: name.clone().into(), ino: stat.ino, kind: stat.kind, offset, stat: Some(stat) })
+        };
+        let names = Vec::from_iter(self.sources(dir).await?.list(dir.timeout).await?);
+        let mut entries = Vec::new();
+        for batch in names.chunks(RESOLVE_BATCH) {
+            let stats = try_join_all(batch.iter().map(|name| self.enter(dir, name, None))).await?;
+            entries.extend(batch.iter().zip(stats).filter_map(|(name, stat)| entry(name, stat)));
+            dir.timeout.renew();
+        }
+        entries.sort_by_key(|entry| entry.offset);
+        Ok(entries)
     }
 
     /// The root of the past tree that a name in `.kfs-history` selects.
@@ -286,33 +301,31 @@ impl HistoryDirs {
         let namespace = history_dir.view.namespace;
         let original = Original::of(&self.volumes, namespace, history_dir.timeout).await?;
         let has_folders = !namespace.is_share() && self.folders.may_exist();
-        Ok(Sources { live: &history_dir.live, original, has_folders })
+        let (live, timeout) = (&history_dir.live, history_dir.timeout);
+        let home = original.as_ref().map_or(live, |original| &original.home);
+        let watches = [Watch::of(live, timeout).await?, Watch::of(home, timeout).await?];
+        Ok(Sources { live, original, has_folders, watches })
     }
 
     /// The attributes of an entry of a past directory. A folder stays a symlink if its share lacks that version.
-    async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
+    async fn child(&self, dir: &Node<'_>, past: &Fs, name: &[u8], stat: Stat) -> Result<Stat, FsError> {
         let timeout = dir.timeout;
-        if let Some(when) = dir.view.when_in_shares()
+        if stat.kind == FileKind::Symlink
+            && let Some(when) = dir.view.when_in_shares()
+            && let attr = past.attributes().stored(stat.ino, timeout).await?
             && let Some(state) = &dir.view.state
-            && let Some(namespace) = self.folders.share_in_past(dir.past()?, &attr, timeout).await?
+            && let Some(namespace) = self.folders.share_in_past(past, &attr, timeout).await?
             && let Some(mark) =
                 names::find_mark(self.volumes.open(namespace, timeout).await?.client(), &state.name, when, timeout)
                     .await?
         {
             timeout.renew();
-            let share = Some(SharePart { link: (dir.ino, name.clone()), namespace, mark });
+            let share = Some(SharePart { link: (dir.ino, Name::new(name)?), namespace, mark });
             let number = self.number(&View { share, ..View::clone(&dir.view) }, Ino::root(namespace))?;
             return Ok(self.getattr(number, timeout).await?.0);
         }
-        self.cache_attr(dir, attr)
-    }
-
-    fn stat(&self, beside: &Node<'_>, number: u64, attr: &Attr) -> Result<Stat, FsError> {
-        let mut stat = Stat { ino: number, ..beside.past()?.stat(attr) };
-        if stat.kind == FileKind::Dir && beside.view.when_in_shares().is_some() {
-            hide_link_count(&mut stat);
-        }
-        Ok(stat)
+        let ino = if stat.ino == ROOT { self.volumes.root().mounted_dir() } else { Ino(stat.ino) };
+        Ok(dir.shown(self.number(&dir.view, ino)?, stat))
     }
 
     async fn node<'a>(&self, number: u64, timeout: &'a WaitLimit) -> Result<Node<'a>, FsError> {
@@ -322,32 +335,33 @@ impl HistoryDirs {
         if live.client().health().is_login_refused() {
             return Err(CallError::ShutOut.into());
         }
-        let past = match view.source() {
-            Some((source, mark)) if source.is_share() => {
-                Some(self.volumes.open(source, timeout).await?.at(mark, timeout))
-            }
-            Some((_, mark)) => Some(self.volumes.home_fs(timeout).await?.at(mark, timeout)),
-            None => None,
+        let Some((namespace, mark)) = view.source() else { return Ok(Node { view, ino, live, source: None, timeout }) };
+        let source = match namespace.is_share() {
+            true => self.volumes.open(namespace, timeout).await?,
+            false => self.volumes.home_fs(timeout).await?,
         };
-        Ok(Node { view, ino, live, past, timeout })
+        let watch = Watch::of(&source, timeout).await?;
+        Ok(Node { view, ino, live, source: Some((source, mark, watch)), timeout })
+    }
+
+    async fn tree(&self, node: &Node<'_>) -> Result<Fs, FsError> {
+        let (source, mark, watch) = node.source()?;
+        self.trees.at(source, *mark, *watch, node.timeout).await
     }
 
     async fn attr(&self, node: &Node<'_>, number: u64) -> Result<Attr, FsError> {
-        let cached = lock(&self.attrs).get(&number).filter(|(_, fetched)| fetched.elapsed() < PAST_TTL).cloned();
-        if let Some((attr, _)) = cached {
-            return Ok(attr);
+        if node.view.top() != Some(node.ino) {
+            return self.tree(node).await?.attributes().stored(node.ino.0, node.timeout).await;
         }
-        let attr = node.past()?.getattr(node.ino).await?;
-        self.cache_attr(node, attr.clone()).map(|_| attr)
-    }
-
-    /// Numbers and caches an inode of the same view as `beside`.
-    fn cache_attr(&self, beside: &Node<'_>, attr: Attr) -> Result<Stat, FsError> {
-        let stat = self.stat(beside, self.number(&beside.view, attr.ino)?, &attr)?;
+        let (source, mark, watch) = node.source()?;
+        if let Some((attr, _)) = lock(&self.tops).get(&number).filter(|(_, earlier)| watch.continues(*earlier)) {
+            return Ok(attr.clone());
+        }
+        let attr = source.clone().at(*mark, node.timeout).getattr(node.ino).await?;
         // An ACL takes up to a page.
         let bytes = 2 * size_of::<Attr>() + attr.rights.as_ref().map_or(0, |_| 4096);
-        lock(&self.attrs).insert(stat.ino, (attr, Instant::now()), bytes);
-        Ok(stat)
+        lock(&self.tops).insert(number, (attr.clone(), *watch), bytes);
+        Ok(attr)
     }
 
     fn number(&self, view: &View, ino: Ino) -> Result<u64, FsError> {
@@ -364,12 +378,10 @@ impl HistoryDirs {
         lock(&self.handles).get(&handle).map(|(_, open)| open.clone()).ok_or(FsError::BadHandle(handle))
     }
 
-    async fn file(&self, handle: u64, timeout: &WaitLimit) -> Result<tokio::sync::OwnedMutexGuard<PastFile>, FsError> {
-        let Handle::File(file) = self.handle(handle)? else { return Err(FsError::BadHandle(handle)) };
-        // The holder's own timeout bounds this wait, and a slow download is no failure.
-        let file = timeout.clone().without_timeout().wait(file.lock_owned()).await?;
-        timeout.renew();
-        Ok(file)
+    /// An open file's filesystem and its handle there. A purge since the open shows in the next read.
+    async fn file(&self, (number, handle): (u64, u64), timeout: &WaitLimit) -> Result<(Fs, u64), FsError> {
+        let Handle::File(_, handle) = self.handle(handle)? else { return Err(FsError::BadHandle(handle)) };
+        Ok((self.tree(&self.node(number, timeout).await?).await?, handle))
     }
 }
 
@@ -379,15 +391,19 @@ pub fn past_attr_ttl(stat: &Stat, ttl: Duration) -> Duration {
     if stat.kind == FileKind::Dir { ttl } else { Duration::ZERO }
 }
 
-impl Page {
-    fn continues(&self, offset: u64) -> bool {
-        let has_more = self.is_last || self.entries.last().is_some_and(|last| last.offset > offset);
-        self.after <= offset && has_more && self.fetched.elapsed() < PAST_TTL
+impl Node<'_> {
+    fn source(&self) -> Result<&(Fs, Mark, Watch), FsError> {
+        self.source.as_ref().ok_or(FsError::refused(Refusal::IsDirectory))
     }
-}
 
-impl<'a> Node<'a> {
-    fn past(&self) -> Result<&Past<'a>, FsError> {
-        self.past.as_ref().ok_or(FsError::refused(Refusal::IsDirectory))
+    /// The attributes of an inode of this view, without a file's setuid, setgid and device number. A program or device
+    /// that was removed for safety must not keep its privileges here.
+    fn shown(&self, number: u64, stat: Stat) -> Stat {
+        let mode = if stat.kind == FileKind::Dir { stat.mode } else { stat.mode & !SETID_BITS };
+        let mut stat = Stat { ino: number, mode, rdev: 0, covering: None, ..stat };
+        if stat.kind == FileKind::Dir && self.view.when_in_shares().is_some() {
+            hide_link_count(&mut stat);
+        }
+        stat
     }
 }

@@ -3,11 +3,14 @@
 //! An unused share costs only its entry in the list. A share that the user has lost is closed, and its unsent changes
 //! are saved as conflicts.
 
-use super::history::pin_share;
+use super::history::{Trees, pin_share};
 use super::journals;
 use futures_util::future::join_all;
 use kfs_base::mutex::lock;
-use kfs_client::{AccountError, BufferedWrite, CallError, Client, JournalConfig, LossMark, WaitLimit, describe_inode};
+use kfs_client::lending::Host;
+use kfs_client::{
+    AccountError, BufferedWrite, CallError, Client, FlushedSessions, JournalConfig, LossMark, WaitLimit, describe_inode,
+};
 use kfs_engines::history::when::Moment;
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{is_own, is_visible, share_path};
@@ -18,8 +21,9 @@ use proto::message::{Folder, ShareInfo};
 use proto::{Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -59,6 +63,8 @@ pub struct Volumes {
     /// Locked while folders are being registered.
     next_registration: Arc<tokio::sync::Mutex<Instant>>,
     slots: Mutex<BTreeMap<NamespaceId, Slot>>,
+    /// The filesystems of `.kfs-history`.
+    pub(crate) past: OnceLock<Weak<Trees>>,
     openings: AtomicU64,
     /// Whether the journals that a killed mount has left for shares are sent.
     replayed: watch::Sender<bool>,
@@ -114,6 +120,7 @@ impl Volumes {
             refreshed: Notify::new(),
             next_registration: Arc::new(Instant::now().into()),
             slots: Mutex::default(),
+            past: OnceLock::new(),
             openings: AtomicU64::new(1),
             replayed: watch::Sender::new(true),
         })
@@ -168,11 +175,24 @@ impl Volumes {
         if !self.root.client().namespace().is_share() {
             return Ok(self.root.clone());
         }
-        let open = || {
-            let generation = self.openings.fetch_add(1, Ordering::Relaxed);
-            self.root.open_beside(self.home().clone(), self.root.config().clone(), generation)
-        };
+        let open = || self.root.open_beside(self.home().clone(), self.root.config().clone(), self.next_generation());
         Box::pin(timeout.wait(self.home_fs.get_or_try_init(open))).await?.cloned()
+    }
+
+    /// Gives a new filesystem handle numbers of its own.
+    pub fn next_generation(&self) -> u64 {
+        self.openings.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Makes the mount a lender of its login. `state` is the directory in which it pins keys.
+    pub fn host(self: &Arc<Self>, state: Option<PathBuf>) -> Arc<Host> {
+        let volumes = self.clone();
+        Host::new(self.home().clone(), state, move || {
+            let clients = Vec::from_iter(volumes.all().iter().map(|fs| fs.client().clone()));
+            let session_of = |client: &Client| Some((client.namespace(), client.requests().session()?));
+            let sessions = clients.iter().chain([volumes.home()]).filter_map(session_of).collect();
+            if volumes.unsent().is_empty() { sessions } else { FlushedSessions::new() }
+        })
     }
 
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
@@ -355,7 +375,8 @@ impl Volumes {
 
     /// Ends all sessions.
     pub async fn close(&self) {
-        join_all(self.open_shares().iter().map(|fs| fs.client().clone().close())).await;
+        let past = self.past.get().and_then(Weak::upgrade).map(|trees| trees.clients()).unwrap_or_default();
+        join_all(self.open_shares().iter().map(|fs| fs.client().clone()).chain(past).map(Client::close)).await;
         super::close(self.root.client()).await;
     }
 
@@ -387,18 +408,14 @@ impl Volumes {
         let share = self.share(namespace).filter(is_visible).ok_or(CallError::ShutOut)?;
         let client = journals::open(self.home(), &share, self.journals.as_ref()).await.map_err(|error| {
             tracing::warn!("cannot open the share {:?} of {}: {error}", share.name, share.owner);
-            match error {
-                AccountError::Request(error) => error,
-                AccountError::Connect(_) => CallError::TimedOut { waited: self.home().timeout() },
-                _ => CallError::ShutOut,
-            }
+            open_error(error, self.home())
         })?;
         let config = share_config(self.root.config(), &client);
         let open = async {
             if let (Some(at), Some(mark)) = (self.at.get(), self.root.client().requests().pinned()) {
                 pin_share(&client, at, mark).await?;
             }
-            self.root.open_beside(client.clone(), config, self.openings.fetch_add(1, Ordering::Relaxed)).await
+            self.root.open_beside(client.clone(), config, self.next_generation()).await
         };
         let opened = open.await;
         match (&opened, self.kernel.get()) {
@@ -523,6 +540,15 @@ impl Volumes {
     fn path(&self, fs: &Fs) -> String {
         String::from_utf8_lossy(&self.share(fs.client().namespace()).as_ref().map(share_path).unwrap_or_default())
             .into_owned()
+    }
+}
+
+/// The error of the call that needed a session which could not be opened.
+pub fn open_error(error: AccountError, beside: &Client) -> CallError {
+    match error {
+        AccountError::Request(error) => error,
+        AccountError::Connect(_) => CallError::TimedOut { waited: beside.timeout() },
+        _ => CallError::ShutOut,
     }
 }
 

@@ -46,7 +46,7 @@ use rdkafka::config::FromClientConfigAndContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 use topology::Topology;
 
@@ -66,6 +66,8 @@ pub(crate) struct View {
     pub monitor: Monitor,
     lanes: Budget,
     memory: Memory,
+    /// The round trip that a lender has measured, if this process has borrowed its login.
+    pub lent_round_trip: OnceLock<Duration>,
 }
 
 impl View {
@@ -86,6 +88,7 @@ impl View {
             monitor: Monitor::default(),
             lanes: Budget::default(),
             memory: Memory::load(settings),
+            lent_round_trip: OnceLock::new(),
         });
         let mut views = lock(&VIEWS);
         find(&views).unwrap_or_else(|| {
@@ -147,7 +150,7 @@ impl View {
     /// What earlier transfers in this direction have found, if they used the present link.
     pub fn finding(&self, direction: Direction) -> Option<Finding> {
         // Uploads ask for every chunk, and the round trip costs a system call for each socket.
-        let round_trip = self.memory.knows_links().then(|| self.monitor.round_trip())??;
+        let round_trip = self.memory.knows_links().then(|| self.round_trip())??;
         self.memory.finding(Route { direction, round_trip }, SystemTime::now())
     }
 
@@ -288,9 +291,16 @@ impl View {
         }
     }
 
+    /// A guest may have no connection yet when its transfer starts.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.monitor.round_trip().or(self.lent_round_trip.get().copied())
+    }
+
     /// Each client has at most one connection to a broker.
     fn max_lanes(&self) -> usize {
-        let configured = self.settings.max_connections().saturating_sub(self.monitor.clients().max(USUAL_CLIENTS));
+        // A guest sends its requests and reads its replies through its lender.
+        let usual = if self.lent_round_trip.get().is_some() { 1 } else { USUAL_CLIENTS };
+        let configured = self.settings.max_connections().saturating_sub(self.monitor.clients().max(usual));
         self.memory.max_lanes(SystemTime::now()).map_or(configured, |learnt| learnt.min(configured))
     }
 

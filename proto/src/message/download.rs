@@ -37,10 +37,6 @@ impl PartialDownload {
     /// A chunk of up to this size is sent whole, so that the client can cache it.
     pub const WHOLE_BYTES: usize = 32 << 10;
 
-    pub fn new(chunk: ChunkName, blocks: BlockSet) -> PartialDownload {
-        PartialDownload { chunks: vec![chunk], blocks, bulk_partition: None, accepts_delay: false }
-    }
-
     pub fn whole(chunks: Vec<ChunkName>) -> PartialDownload {
         PartialDownload { chunks, blocks: BlockSet::default(), bulk_partition: None, accepts_delay: false }
     }

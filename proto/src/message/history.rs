@@ -79,6 +79,8 @@ pub enum HistoryRequest {
     Relatives { inodes: Vec<Ino>, after: Option<(Ino, Ino)> },
     /// For each inode that has lost its name, the linked inode that continues its file, if any. → `Successors`.
     Successors { inodes: Vec<Ino> },
+    /// Grants [`Lease::history`](super::Lease::history). → `Usage`.
+    Watch,
 }
 
 impl HistoryRequest {
@@ -86,11 +88,24 @@ impl HistoryRequest {
     /// The most inodes in `Relatives` and `Successors`.
     pub const MAX_TRACED_INODES: usize = 1024;
 
+    /// Whether the request ends [`Lease::history`](super::Lease::history).
+    pub fn changes_history(&self) -> bool {
+        matches!(
+            self,
+            HistoryRequest::CreateSnapshot { .. }
+                | HistoryRequest::DeleteSnapshot { .. }
+                | HistoryRequest::SetRetention { .. }
+                | HistoryRequest::Purge { .. }
+                | HistoryRequest::PurgeInodes { is_dry_run: false, .. }
+        )
+    }
+
     /// Older state machines refuse the request with `NotUnderstood`.
     pub fn machine_version(&self) -> u32 {
         match self {
             HistoryRequest::Hold { .. } | HistoryRequest::Former { .. } | HistoryRequest::PurgeInodes { .. } => 3,
             HistoryRequest::Relatives { .. } | HistoryRequest::Successors { .. } => Relative::MACHINE_VERSION,
+            HistoryRequest::Watch => 8,
             _ => 2,
         }
     }

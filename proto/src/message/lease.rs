@@ -29,6 +29,11 @@ pub fn covering_lease(attr: &Attr) -> Lease {
 }
 
 impl Lease {
+    /// Covers the snapshot names of a namespace, and that none of its history is purged. No inode has its number.
+    pub fn history(namespace: crate::NamespaceId) -> Lease {
+        Lease::Content(Ino::new(namespace, 0))
+    }
+
     /// The lease that covers a directory's entries or a file's content.
     pub fn inside(ino: Ino, kind: FileKind) -> Option<Lease> {
         match kind {

@@ -3,7 +3,7 @@
 //! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
 //! modifier always fits its operation.
 
-use super::features::is_understood;
+use super::features::{has_lenders, is_understood};
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
@@ -75,6 +75,7 @@ pub struct DecodedRequest {
     pub then: Vec<BatchedChange>,
     pub seen: Option<Position>,
     pub done_in: Option<SessionId>,
+    pub lender: Option<SessionId>,
 }
 
 /// A client's request with its payload, timestamps and log position, ready to execute or queue.
@@ -98,6 +99,8 @@ pub struct ClientRequest {
 
     /// While a deferred read runs: the delegation holder that has just flushed its changes for it.
     pub flushed: Option<SessionId>,
+    /// See [`Request::lender`]. A queued request has none, because checkpoints omit it.
+    pub lender: Option<SessionId>,
 }
 
 /// A change that follows the first operation of a request.
@@ -211,8 +214,9 @@ impl ClientRequest {
         (carrier + self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
     }
 
-    /// Copies the payloads, so that a queued request does not keep its whole log record in memory.
-    pub fn copy_payloads(&mut self) {
+    /// Makes a request fit to wait. It must equal its form in a checkpoint, and not keep its whole log record in memory.
+    pub fn detach(&mut self) {
+        self.lender = None;
         let payloads = std::iter::once(&mut self.payload).chain(self.then.iter_mut().map(|later| &mut later.payload));
         payloads.for_each(|payload| *payload = Bytes::copy_from_slice(payload));
     }
@@ -249,12 +253,14 @@ impl DecodedRequest {
         if !is_understood(&request, extension.as_ref(), version) {
             return Err(Refusal::NotUnderstood);
         }
-        let Request { op, acked, time, local, then, seen, done_in } = request;
+        let Request { op, acked, time, local, then, seen, done_in, lender } = request;
         let command = Command::from_wire(op, extension)?;
         if local && !matches!(command, Command::Op(_, None | Some(Modifier::Reserved))) {
             return Err(Refusal::Invalid);
         }
-        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in })
+        let only_reads = matches!(command, Command::Barrier | Command::Op(Op::View(_), None | Some(Modifier::Path(_))));
+        let lender = lender.filter(|_| only_reads && has_lenders(version));
+        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in, lender })
     }
 }
 
@@ -399,8 +405,7 @@ impl Modifier {
 
 impl From<ClientRequest> for StoredRequest {
     fn from(request: ClientRequest) -> StoredRequest {
-        let ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: _ } =
-            request;
+        let ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, .. } = request;
         let (op, extension) = command.into_wire();
         StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension }
     }
@@ -412,7 +417,19 @@ impl TryFrom<StoredRequest> for ClientRequest {
     fn try_from(stored: StoredRequest) -> Result<ClientRequest, Self::Error> {
         let StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension } = stored;
         let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
-        Ok(ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
+        Ok(ClientRequest {
+            command,
+            payload,
+            sent,
+            time,
+            request_at,
+            local,
+            then,
+            seen,
+            done_in,
+            flushed: None,
+            lender: None,
+        })
     }
 }
 

@@ -186,6 +186,11 @@ pub fn is_understood(request: &Request, extension: Option<&Extension>, version: 
     ops.all(is_known) && extension.is_none_or(|extension| version >= first_version_with(extension))
 }
 
+/// Whether reads heed [`Request::lender`]. Earlier servers ignore that field.
+pub fn has_lenders(version: u32) -> bool {
+    Feature::EagerSessions.is_in(version)
+}
+
 fn first_version_with(extension: &Extension) -> u32 {
     match extension {
         Extension::Feed(call) => call.machine_version(),

@@ -73,7 +73,7 @@ fn chmod(ino: Ino, mode: u32) -> Op {
 fn full_batch(ino: Ino) -> Request {
     let (time, op) = (Time::default(), chmod(ino, 0o600));
     let then = vec![BatchedChange { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
-    Request { acked: Acked::default(), time, op, local: true, then, seen: None, done_in: None }
+    Request { acked: Acked::default(), time, op, local: true, then, seen: None, done_in: None, lender: None }
 }
 
 struct World {

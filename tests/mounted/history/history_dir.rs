@@ -43,6 +43,16 @@ fn a_view_shows_the_past_read_only_until_it_is_purged() {
 }
 
 #[test]
+fn a_new_users_recent_states_are_listed_in_order_of_time() {
+    let body = r#"
+        for text in one two three; do echo $text > note; sync note; kfs versions note; sleep 1.1; done
+        ls -l .kfs-history/*/
+        test "$(cat .kfs-history/*_*/note | uniq | xargs)" = 'one two three'
+        test "$(ls .kfs-history | wc -l)" -le 12"#;
+    User::new("firstday").run(body, &[]);
+}
+
+#[test]
 fn a_file_has_one_inode_number_in_all_snapshots_and_mounts_until_it_changes() {
     let user = User::new("pastnumbers");
     let body = r#"

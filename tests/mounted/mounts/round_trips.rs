@@ -2,7 +2,7 @@
 
 use crate::executable;
 use harness::broker::Broker;
-use harness::distance::{DelayProxy, Distance};
+use harness::distance::{DelayProxy, Distance, Usage};
 use harness::kafka::Kafka;
 use harness::{Cluster, Mount};
 use std::cell::Cell;
@@ -39,10 +39,72 @@ fn mounting_and_commands_take_few_round_trips() {
     let kfs = |script| cluster.shell(script).env("DIR", mount.join("a/b/c/d")).finish().unwrap();
     kfs(r#"mkdir -p "$DIR"; kfs versions "$DIR"; echo text >"$DIR/file"; sync "$DIR/file""#);
     takes(3, "k cat /file");
-    takes_at_most(link, "kfs snapshot create", 12, || kfs(r#"cd "${DIR%/a/b/c/d}"; kfs snapshot create "s$RANDOM""#));
-    // The command's session recalls the mount's delegations, so the mount also looks up the path again.
-    takes_at_most(link, "kfs versions", 21, || kfs(r#"kfs versions "$DIR/file""#));
+    takes_at_most(link, "kfs snapshot create", 8, || kfs(r#"cd "${DIR%/a/b/c/d}"; kfs snapshot create "s$RANDOM""#));
+    takes_at_most(link, "kfs versions", 10, || kfs(r#"kfs versions "$DIR/file""#));
     mount.unmount().unwrap();
+}
+
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn python_and_other_programs_on_a_new_mount_take_few_round_trips_and_bytes() {
+    const FILES: &str = r#"mkdir inbox repo; mkdir -p small/a{0,1}/b{0..2}; text() { head -c "$1" /dev/urandom | base64; }
+        for n in {1..25}; do text 200 >inbox/$n; done; for dir in small/*/*; do for n in {1..5}; do text 3K >$dir/$n; done; done
+        sqlite3 db 'create table t(k integer primary key, v); insert into t select value, randomblob(400) from generate_series(1, 1e5)'
+        sqlite3 "$LOCAL.db" 'create table t(k integer primary key, v); insert into t select value, hex(zeroblob(50) || randomblob(150))
+            from generate_series(1, 1e5)'; kfs put "$LOCAL.db" /text.db
+        head -c 48M /dev/urandom >video; cp -r "${PYTHON%/bin/*}"/lib/*/site-packages/pip .; python3 -m compileall -q pip
+        python3 -c 'import os, random; image = os.open("image", os.O_CREAT | os.O_WRONLY)
+for count, page in enumerate(random.sample(range(1024), 1024)):
+    os.pwrite(image, os.urandom(4096), page * 4096)
+    if count % 80 == 0: os.fsync(image)'
+        (cd repo; git init -q; for n in {1..40}; do text 2K >$n; git add $n; git -c user.name=a -c user.email=a@b commit -qm $n; done)
+        sync -f .; kfs snapshot create s"#;
+    let kafka = Kafka::start_far(Distance::of_ms(100)).unwrap();
+    let (cluster, credential) = start_cluster(&kafka);
+    let link = kafka.link(0);
+    let mount = |brokers: String| {
+        let dir = cluster.mountpoint().unwrap();
+        let shell = cluster.shell(r#"kfs-mount -o "credential=$CREDENTIAL" "$SOURCE" "$DIR""#).env("KFS_LINGER", "0");
+        let shell = shell.env("CREDENTIAL", &credential).env("SOURCE", format!("{USER}@{brokers}")).env("DIR", &dir);
+        Mount::start(shell, dir).unwrap()
+    };
+    let run = |mount: &Mount, script: &str| {
+        let prelude = r#"PATH=${PYTHON%/*}:$PATH; cd "$DIR""#;
+        let shell =
+            cluster.shell(&format!("{prelude}\n{script}")).env("DIR", mount.path()).env("PYTHON", python_program());
+        let shell = shell.env("CREDENTIAL", &credential).env("BROKERS", link.address());
+        shell.env("LOCAL", cluster.dir().join("local")).env("KFS_LINGER", "0").finish().unwrap();
+    };
+    let near = mount(kafka.bootstrap());
+    run(&near, FILES);
+    near.unmount().unwrap();
+
+    let lookups = |db| {
+        format!(
+            r#"for k in {{1..20}}; do echo "select v from t where k = $k * $k * 7919 % 99991;"; done | sqlite3 -readonly {db} | wc"#
+        )
+    };
+    for (max_round_trips, max_mib, script) in [
+        (50, 2, lookups("db").as_str()),
+        (60, 3, lookups("text.db").as_str()),
+        (50, 8, "for mib in 0 47 20 33; do dd if=video bs=64k skip=$((mib * 16)) count=16 of=/dev/null; done"),
+        (70, 12, "python3 -B -c 'import pip._internal.commands.list'"),
+        (40, 1, "git -C repo log --oneline"),
+        (12, 1, "ls -l .kfs-history/s/inbox"),
+        (30, 1, r#"rm -rf "$LOCAL"; cp -r .kfs-history/s/small "$LOCAL""#),
+        (50, 6, r#"rm -rf "$LOCAL"; kfs get /image "$LOCAL" --brokers "$BROKERS" --credential "$CREDENTIAL""#),
+    ] {
+        let is_within_limits = |_| {
+            let far = mount(link.address());
+            link.take_usage();
+            run(&far, script);
+            let Usage { round_trips, received_bytes, .. } = link.take_usage();
+            far.unmount().unwrap();
+            eprintln!("{script}: {round_trips} round trips, {} KiB", received_bytes >> 10);
+            round_trips <= max_round_trips && received_bytes <= max_mib << 20
+        };
+        assert!((0..ATTEMPTS).any(is_within_limits), "{script} exceeds {max_round_trips} round trips or {max_mib} MiB");
+    }
 }
 
 #[test]
@@ -57,7 +119,7 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
     let kafka = Kafka::start_far(Distance::of_ms(100)).unwrap();
     let (cluster, credential) = start_cluster(&kafka);
     let link = kafka.link(0);
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python");
+    let program = python_program();
     let run = Cell::new(0);
     let python = |brokers: String, code: &str| {
         let shell = cluster.shell(r#"KFS_PROGRAM=$(command -v kfs) "$PYTHON" -B -c "$CODE""#);
@@ -88,6 +150,10 @@ files, others = ([f'{new}/{folder}/{n}' for n in range(200)] for folder in ('fil
             python(link.address(), code);
         });
     }
+}
+
+fn python_program() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/python/bin/python")
 }
 
 /// Also returns the user's credential file.

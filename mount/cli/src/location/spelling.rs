@@ -85,6 +85,12 @@ pub fn explain_missing(error: anyhow::Error, paths: &[OsString]) -> anyhow::Erro
     else {
         return error;
     };
+    if missing.split('/').any(|name| name == ".kfs-history") {
+        return Advised::wrap(
+            error,
+            "only a mount has .kfs-history: name the current path, and add --at WHEN".to_owned(),
+        );
+    }
     if let Some(path) = paths.iter().map(Path::new).find(|path| shown(path) == *missing)
         && let Ok(mounts) = mountinfo::read()
         && let Ok(Some((_, remote))) = Origin::of_path(&mounts, path)

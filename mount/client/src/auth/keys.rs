@@ -43,7 +43,7 @@ pub enum KeyError {
 }
 
 impl ContentKeys {
-    pub(super) fn of_home(user: &UserName, namespace: NamespaceId, key: NamespaceKey) -> ContentKeys {
+    pub(crate) fn of_home(user: &UserName, namespace: NamespaceId, key: NamespaceKey) -> ContentKeys {
         let (journal, generations) = (key.journal_key(user.as_str()), RwLock::new(BTreeMap::from([(key.epoch, key)])));
         ContentKeys { namespace, generations, journal, secret: None, is_creator: true }
     }

@@ -1,27 +1,26 @@
 //! Requests chunks on the `reads` topic and receives them on `bulk`.
 //!
 //! * The bytes in flight are bounded. Chunks requested together share a record, and readers of one chunk share a request.
-//! * A chunk is delivered only if it matches the hash in its name.
-
-pub(super) mod partial;
+//! * A whole chunk is delivered only if it matches the hash in its name. The caller verifies the blocks of a chunk.
 
 use super::loss::{LossDetector, PROBES};
 use super::queue::Queue;
 use super::window::Window;
-use super::{Bandwidth, Demand, Reader, Subscription};
+use super::{Bandwidth, Demand, Reader, Subscription, Wanted};
 use crate::auth::Link;
 use crate::context::ClientContext;
 use crate::types::CallError;
 use bytes::Bytes;
 use kfs_base::mutex::lock;
-use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
+use proto::chunk::{BlockSet, ChunkName, SEALED_MAX_BYTES};
 use proto::frame::{Frame, Kind};
 use proto::log::Topic;
 use proto::message::{self, Delayed, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, open, seal};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, LazyLock, Mutex};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
@@ -47,12 +46,12 @@ const MAX_READS: usize = 4096;
 const SMALL_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Downloader {
-    /// Most clients never read a part of a chunk, and so do not allocate this.
-    pub encodings: LazyLock<Mutex<partial::Encodings>>,
     context: Arc<ClientContext>,
     bandwidth: Arc<Bandwidth>,
     downloads: Mutex<Downloads>,
     wake: Notify,
+    /// The callers that are inside [`Downloader::batch`].
+    batching: AtomicUsize,
     /// Controls the consumer that receives this client's downloads.
     demand: watch::Sender<Arc<Demand>>,
 }
@@ -60,13 +59,14 @@ pub struct Downloader {
 #[derive(Default)]
 struct Downloads {
     /// The pending downloads. The map is ordered, so that retries are deterministic.
-    chunks: BTreeMap<ChunkName, WantedChunk>,
+    chunks: BTreeMap<Wanted, WantedChunk>,
+    /// The estimated size of all `chunks`.
+    pending_bytes: usize,
     /// Chunks that have yet to be requested.
     queue: Queue,
     /// The sent requests, by number.
     reads: HashMap<u64, Read>,
     next_read: u64,
-    partial: partial::PartialDownloads,
     /// Chunks that were requested and have not arrived.
     in_flight: usize,
     window: Window,
@@ -80,6 +80,7 @@ struct Downloads {
 struct Read {
     /// The hash of the request's frame, which its replies authenticate.
     hash: [u8; 32],
+    blocks: BlockSet,
     at: Instant,
 }
 
@@ -88,6 +89,8 @@ struct WantedChunk {
     readers: Vec<oneshot::Sender<Result<Bytes, CallError>>>,
     /// The first reader that waited for the chunk; `None` for read-ahead.
     reader: Option<Reader>,
+    /// Whether a caller waits who would not ask again, so that [`Downloader::cancel`] must spare the chunk.
+    is_needed: bool,
     /// When the chunk was last requested; `None` while it is queued.
     requested_at: Option<Instant>,
     /// Keeps the partition of the last request consumed.
@@ -97,7 +100,7 @@ struct WantedChunk {
     missing: u32,
 }
 
-/// Content that is being downloaded; see [`crate::content::Content::download_all`].
+/// Content that is being downloaded.
 #[derive(Debug)]
 pub struct Download(oneshot::Receiver<Result<Bytes, CallError>>);
 
@@ -111,11 +114,11 @@ impl Download {
 impl Downloader {
     pub fn new(context: Arc<ClientContext>, bandwidth: Arc<Bandwidth>) -> Downloader {
         Downloader {
-            encodings: LazyLock::new(|| Mutex::new(partial::Encodings::new())),
             context,
             bandwidth,
             downloads: Mutex::default(),
             wake: Notify::new(),
+            batching: AtomicUsize::new(0),
             demand: watch::Sender::default(),
         }
     }
@@ -158,26 +161,42 @@ impl Downloader {
         lock(&self.downloads).delays
     }
 
-    /// Starts downloads for `reader`, or as read-ahead without one. The chunks share requests where possible.
-    pub fn download(&self, names: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
-        let mut downloads = lock(&self.downloads);
-        let started = names.iter().map(|name| downloads.add(name, reader)).collect();
-        let is_all_requested = downloads.queue.is_empty();
-        drop(downloads);
-        if !is_all_requested {
+    /// The bytes in flight that fill the link.
+    pub fn window_bytes(&self) -> u64 {
+        let extra = self.context.config.log.link_status().extra_download_connections;
+        (lock(&self.downloads).window.capacity_with(extra) * SEALED_MAX_BYTES) as u64
+    }
+
+    /// Starts a download for `reader`, or with the priority of read-ahead. A guess can be cancelled.
+    pub fn download(&self, wanted: Wanted, reader: Option<Reader>, is_guess: bool) -> Download {
+        let started = lock(&self.downloads).add(wanted, reader, is_guess);
+        if self.batching.load(Ordering::SeqCst) == 0 {
             self.wake.notify_one();
         }
         started
     }
 
-    /// Moves the queued downloads of these chunks before read-ahead, because `reader` now waits for them.
-    pub fn prioritize(&self, names: &[ChunkName], reader: Reader) {
+    /// Lets the downloads that `start` begins share requests.
+    pub fn batch<T>(&self, start: impl FnOnce() -> T) -> T {
+        self.batching.fetch_add(1, Ordering::SeqCst);
+        let started = start();
+        self.batching.fetch_sub(1, Ordering::SeqCst);
+        self.wake.notify_one();
+        started
+    }
+
+    /// Moves a chunk's queued downloads before read-ahead, because `reader` now waits for them.
+    pub fn prioritize(&self, name: ChunkName, reader: Reader) {
         let mut downloads = lock(&self.downloads);
-        let hurried = names.iter().filter(|name| downloads.prioritize(name, reader)).count();
-        drop(downloads);
-        if hurried > 0 {
+        let all = downloads.parts_of(name);
+        if all.into_iter().filter(|wanted| downloads.prioritize(*wanted, reader)).count() > 0 {
             self.wake.notify_one();
         }
+    }
+
+    /// Fails a chunk's read-ahead that has yet to be requested.
+    pub fn cancel(&self, name: ChunkName) {
+        lock(&self.downloads).cancel(name);
     }
 
     /// Requests queued chunks as the window allows, and retries lost ones.
@@ -234,45 +253,34 @@ impl Downloader {
                 let Ok(opened) = open::<Delayed>(&link.key, frame, &context) else {
                     return self.context.skip_invalid_record(&error);
                 };
-                lock(&self.downloads).delay(&opened.body.delayed, read.at);
+                lock(&self.downloads).delay(Wanted { name: opened.body.delayed, blocks: read.blocks }, read.at);
                 return self.wake.notify_one();
             }
         };
         let mut downloads = lock(&self.downloads);
-        if let Some(waiter) = downloads.partial.take_waiter(number) {
-            downloads.reads.remove(&number);
-            drop(downloads);
-            self.bandwidth.down.charge(frame.payload().len());
-            // The caller may have given up.
-            let _ = waiter.send((frame.payload(), opened.payload_hash));
-            return;
-        }
-        // The caller of a partial download has given up meanwhile.
-        if !downloads.reads.contains_key(&number) {
-            return;
-        }
-        let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
-        let now = Instant::now();
-        tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "received content");
+        let (Served::Chunk(name) | Served::Missing(name)) = opened.body;
+        let (key, now) = (Wanted { name, blocks: read.blocks }, Instant::now());
+        let is_wanted = downloads.chunks.contains_key(&key);
+        tracing::debug!(took = ?(now - read.at), bytes = frame.payload().len(), is_wanted, "received content");
         downloads.loss.note_arrival(now, read.at);
-        if let Served::Chunk(_) = &opened.body {
+        // Blocks arrive so soon that whole chunks would seem to be queueing.
+        if matches!(opened.body, Served::Chunk(_)) && key.blocks.is_empty() {
             downloads.note_arrival(now, read.at, frame.payload().len(), link.max_chunks_in_flight());
         }
         match opened.body {
-            Served::Chunk(name) if opened.payload_hash == name.hash => {
+            Served::Chunk(_) if opened.payload_hash == name.hash || !key.blocks.is_empty() => {
                 self.context.counters.downloaded.fetch_add(1, Ordering::Relaxed);
-                let estimate = if downloads.chunks.contains_key(&name) { estimated_bytes(&name) } else { 0 };
-                self.bandwidth.down.correct(estimate, frame.payload().len());
-                downloads.finish(&name, Ok(frame.payload()));
+                self.bandwidth.down.correct(if is_wanted { estimated_bytes(key) } else { 0 }, frame.payload().len());
+                downloads.finish(key, Ok(frame.payload()));
             }
-            Served::Chunk(name) => {
-                downloads.retry(&name, |wanted| {
+            Served::Chunk(_) => {
+                downloads.retry(key, |wanted| {
                     wanted.damaged += 1;
                     (wanted.damaged >= MAX_DAMAGED).then_some(CallError::Corrupt { chunk: name })
                 });
             }
-            Served::Missing(name) => {
-                downloads.retry(&name, |wanted| {
+            Served::Missing(_) => {
+                downloads.retry(key, |wanted| {
                     wanted.missing += 1;
                     (wanted.missing >= MAX_MISSING).then_some(CallError::ChunkMissing { chunk: name })
                 });
@@ -301,8 +309,7 @@ impl Downloader {
         };
         let were_skipped = downloads.chunks.values().any(is_skipped);
         downloads.requeue_lost(is_other_session || were_skipped);
-        let capacity =
-            downloads.window.capacity_with(status.extra_download_connections).min(link.max_chunks_in_flight());
+        let capacity = downloads.capacity(status.extra_download_connections).min(link.max_chunks_in_flight());
         let throttle = &self.bandwidth.down;
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);
@@ -321,7 +328,7 @@ impl Downloader {
                     wanted.requested_at = Some(Instant::now());
                     wanted.subscription = Some(subscription.clone());
                     if wanted.attempts == 0 {
-                        throttle.charge(estimated_bytes(&name));
+                        throttle.charge(estimated_bytes(name));
                     }
                     are_repeated &= wanted.attempts > 0;
                     wanted.attempts = wanted.attempts.saturating_add(1);
@@ -335,25 +342,30 @@ impl Downloader {
                 }
                 return !downloads.chunks.is_empty();
             }
-            if !are_repeated {
-                self.context.counters.reads.fetch_add(1, Ordering::Relaxed);
-            }
             tracing::debug!(
                 chunks = chunks.len(),
                 under_way = downloads.in_flight,
                 room = capacity,
                 "requested content"
             );
-            let mut request = PartialDownload::whole(chunks);
-            request.accepts_delay = true;
-            downloads.send(&self.context, link, subscription, request);
+            // A request selects the same blocks of all its chunks.
+            for same in chunks.chunk_by(|one, next| one.blocks == next.blocks) {
+                self.context.counters.reads.fetch_add((!are_repeated).into(), Ordering::Relaxed);
+                let (chunks, blocks) = (same.iter().map(|wanted| wanted.name).collect(), same[0].blocks);
+                let request = PartialDownload { chunks, blocks, bulk_partition: None, accepts_delay: true };
+                downloads.send(&self.context, link, subscription, request);
+            }
         }
     }
 }
 
-/// A chunk's name does not tell its size, so the bandwidth limit charges this until the chunk arrives.
-fn estimated_bytes(name: &ChunkName) -> usize {
-    if name.topic == Topic::Chunks { SEALED_MAX_BYTES } else { SMALL_CHUNK_BYTES }
+/// A chunk's name does not tell its size, so the window and the bandwidth limit count this until the chunk arrives.
+fn estimated_bytes(Wanted { name, blocks }: Wanted) -> usize {
+    match name.topic {
+        _ if !blocks.is_empty() => blocks.runs(SEALED_MAX_BYTES).iter().map(Range::len).sum(),
+        Topic::Chunks => SEALED_MAX_BYTES,
+        _ => SMALL_CHUNK_BYTES,
+    }
 }
 
 /// Waits up to [`LINGER`] while only a few small files are queued for read-ahead, because they are discovered one by
@@ -368,22 +380,48 @@ async fn linger(downloads: &Mutex<Downloads>, wake: &Notify) {
 }
 
 impl Downloads {
-    fn add(&mut self, name: &ChunkName, reader: Option<Reader>) -> Download {
+    fn add(&mut self, name: Wanted, reader: Option<Reader>, is_guess: bool) -> Download {
         let (done, content) = oneshot::channel();
-        let queue = &mut self.queue;
-        let wanted = self.chunks.entry(*name).or_insert_with(|| {
-            queue.push(*name, reader);
+        let wanted = self.chunks.entry(name).or_insert_with(|| {
+            self.queue.push(name, reader);
+            self.pending_bytes += estimated_bytes(name);
             WantedChunk { reader, ..WantedChunk::default() }
         });
         wanted.readers.push(done);
+        wanted.is_needed |= !is_guess;
         if let Some(reader) = reader {
             self.prioritize(name, reader);
         }
         Download(content)
     }
 
+    fn remove(&mut self, name: Wanted) -> Option<WantedChunk> {
+        self.chunks.remove(&name).inspect(|_| self.pending_bytes -= estimated_bytes(name))
+    }
+
+    fn cancel(&mut self, name: ChunkName) {
+        for wanted in self.parts_of(name) {
+            let WantedChunk { reader, is_needed, requested_at, .. } = self.chunks[&wanted];
+            if reader.is_none() && !is_needed && requested_at.is_none() {
+                self.queue.remove_read_ahead(wanted);
+                self.remove(wanted);
+            }
+        }
+    }
+
+    fn parts_of(&self, name: ChunkName) -> Vec<Wanted> {
+        let later = self.chunks.range(Wanted::from(name)..).map(|(wanted, _)| *wanted);
+        later.take_while(|wanted| wanted.name == name).collect()
+    }
+
+    /// How many of the pending downloads fill the window, which counts full chunks.
+    fn capacity(&self, extra_connections: usize) -> usize {
+        let mean_bytes = self.pending_bytes / self.chunks.len().max(1);
+        self.window.capacity_with(extra_connections) * SEALED_MAX_BYTES / mean_bytes.max(1)
+    }
+
     /// Takes the next chunk from the queue, and drops those whose readers have all given up.
-    fn next_wanted(&mut self) -> Option<ChunkName> {
+    fn next_wanted(&mut self) -> Option<Wanted> {
         let is_abandoned = |wanted: &WantedChunk| {
             wanted.requested_at.is_none() && wanted.readers.iter().all(oneshot::Sender::is_closed)
         };
@@ -392,26 +430,20 @@ impl Downloads {
             if !self.chunks.get(&name).is_some_and(is_abandoned) {
                 return Some(name);
             }
-            self.chunks.remove(&name);
+            self.remove(name);
         }
     }
 
     /// Moves a chunk to the queue of `reader`. Returns whether the chunk was only read-ahead until now.
-    fn prioritize(&mut self, name: &ChunkName, reader: Reader) -> bool {
-        let Some(wanted) = self.chunks.get_mut(name).filter(|wanted| wanted.reader.is_none()) else { return false };
+    fn prioritize(&mut self, name: Wanted, reader: Reader) -> bool {
+        let Some(wanted) = self.chunks.get_mut(&name).filter(|wanted| wanted.reader.is_none()) else { return false };
         wanted.reader = Some(reader);
-        self.queue.prioritize(*name, reader);
+        self.queue.prioritize(name, reader);
         true
     }
 
-    /// Sends a download request, and returns its number.
-    fn send(
-        &mut self,
-        client: &ClientContext,
-        link: &Link,
-        subscription: &Subscription,
-        mut body: PartialDownload,
-    ) -> u64 {
+    /// Sends a download request.
+    fn send(&mut self, client: &ClientContext, link: &Link, subscription: &Subscription, mut body: PartialDownload) {
         body.bulk_partition = Some(subscription.partition()).filter(|partition| *partition != link.bulk_partition);
         self.next_read += 1;
         let number = self.next_read;
@@ -421,7 +453,8 @@ impl Downloads {
             Context { direction: Direction::ToServer, topic: Topic::Reads, partition: link.partition, answers: None };
         match seal(&link.key, &head, &context, &body, &[]) {
             Ok(sealed) => {
-                let read = Read { hash: proto::frame::record_hash(&sealed.record), at: Instant::now() };
+                let read =
+                    Read { hash: proto::frame::record_hash(&sealed.record), blocks: body.blocks, at: Instant::now() };
                 self.reads.insert(number, read);
                 // The append is queued at once. Its result is not needed, because the loss detector notices a missing
                 // reply.
@@ -431,7 +464,6 @@ impl Downloads {
             Err(error) => tracing::error!("cannot request chunks: {error}"),
         }
         self.reads.remove(&number.saturating_sub(MAX_READS as u64));
-        number
     }
 
     /// Queues the requested chunks again that seem lost, or `all` of them.
@@ -442,7 +474,7 @@ impl Downloads {
         if !(all || is_silent || self.loss.is_overtaken(first)) {
             return;
         }
-        let mut requested: Vec<(Instant, ChunkName)> = requested().collect();
+        let mut requested: Vec<(Instant, Wanted)> = requested().collect();
         requested.sort_by_key(|(requested_at, _)| *requested_at);
         let mut probes = if is_silent { PROBES } else { 0 };
         tracing::debug!(under_way = self.in_flight, all, is_silent, "requesting content again");
@@ -455,7 +487,7 @@ impl Downloads {
             self.in_flight -= 1;
             wanted.readers.retain(|reader| !reader.is_closed());
             if wanted.readers.is_empty() {
-                self.chunks.remove(&name);
+                self.remove(name);
             } else {
                 self.queue.push(name, wanted.reader);
                 probes = probes.saturating_sub(1);
@@ -466,11 +498,11 @@ impl Downloads {
     /// Reports an arrived chunk, still counted as in flight, to the window. Queued chunks count as demand, because a
     /// fetch brings many chunks at once and leaves hardly any in flight.
     fn note_arrival(&mut self, now: Instant, requested_at: Instant, bytes: usize, max_chunks: usize) {
-        self.window.note_arrival(now, requested_at, bytes, self.in_flight + self.queue.len(), max_chunks);
+        self.window.note_arrival(now, requested_at, bytes, self.pending_bytes.div_ceil(SEALED_MAX_BYTES), max_chunks);
     }
 
-    fn finish(&mut self, name: &ChunkName, content: Result<Bytes, CallError>) {
-        let Some(wanted) = self.chunks.remove(name) else { return };
+    fn finish(&mut self, name: Wanted, content: Result<Bytes, CallError>) {
+        let Some(wanted) = self.remove(name) else { return };
         self.in_flight -= usize::from(wanted.requested_at.is_some());
         for reader in wanted.readers {
             // The reader may have given up.
@@ -479,21 +511,21 @@ impl Downloads {
     }
 
     /// Queues a chunk again that the server has yet to read from the log. It goes last, so that stored chunks pass it.
-    fn delay(&mut self, name: &ChunkName, requested_at: Instant) {
+    fn delay(&mut self, name: Wanted, requested_at: Instant) {
         self.delays += 1;
         self.loss.note_arrival(Instant::now(), requested_at);
         self.retry(name, |_| None);
     }
 
     /// Queues a damaged or missing chunk again, unless `verdict` returns an error for its readers.
-    fn retry(&mut self, name: &ChunkName, verdict: impl FnOnce(&mut WantedChunk) -> Option<CallError>) {
-        let Some(wanted) = self.chunks.get_mut(name) else { return };
+    fn retry(&mut self, name: Wanted, verdict: impl FnOnce(&mut WantedChunk) -> Option<CallError>) {
+        let Some(wanted) = self.chunks.get_mut(&name) else { return };
         match verdict(wanted) {
             Some(error) => self.finish(name, Err(error)),
             None => {
                 if wanted.requested_at.take().is_some() {
                     self.in_flight -= 1;
-                    self.queue.push(*name, wanted.reader);
+                    self.queue.push(name, wanted.reader);
                 }
             }
         }

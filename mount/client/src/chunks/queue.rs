@@ -1,25 +1,39 @@
-//! Orders the chunks to download.
+//! Orders all downloads of a client, of whole chunks and of their blocks.
 //!
 //! * A chunk that a reader waits for goes before read-ahead, even if it was queued as read-ahead.
 //! * Readers take turns, each in its own order, so none waits for all of the kernel's read-ahead for another.
 
 use kfs_base::fair_queue::FairQueue;
-use proto::chunk::ChunkName;
+use proto::chunk::{BlockSet, ChunkName};
 use proto::log::Topic;
 use std::collections::VecDeque;
 
 /// Identifies the reader that waits for a chunk: a file handle's number, or 0 without a handle.
 pub type Reader = u64;
 
+/// A chunk, or some of its blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Wanted {
+    pub name: ChunkName,
+    /// Empty for the whole chunk.
+    pub blocks: BlockSet,
+}
+
+impl From<ChunkName> for Wanted {
+    fn from(name: ChunkName) -> Wanted {
+        Wanted { name, blocks: BlockSet::default() }
+    }
+}
+
 /// The chunks to request. The caller queues each chunk at most once, and bounds their number.
 #[derive(Default)]
 pub(super) struct Queue {
-    waited: FairQueue<Reader, ChunkName>,
-    read_ahead: VecDeque<ChunkName>,
+    waited: FairQueue<Reader, Wanted>,
+    read_ahead: VecDeque<Wanted>,
 }
 
 impl Queue {
-    pub fn push(&mut self, name: ChunkName, reader: Option<Reader>) {
+    pub fn push(&mut self, name: Wanted, reader: Option<Reader>) {
         match reader {
             Some(reader) => self.waited.push(reader, name),
             None => self.read_ahead.push_back(name),
@@ -27,15 +41,19 @@ impl Queue {
     }
 
     /// Moves a chunk from read-ahead to the queue of `reader`.
-    pub fn prioritize(&mut self, name: ChunkName, reader: Reader) {
-        let before = self.read_ahead.len();
-        self.read_ahead.retain(|queued| *queued != name);
-        if self.read_ahead.len() < before {
+    pub fn prioritize(&mut self, name: Wanted, reader: Reader) {
+        if self.remove_read_ahead(name) {
             self.push(name, Some(reader));
         }
     }
 
-    pub fn pop(&mut self) -> Option<ChunkName> {
+    /// Returns whether the chunk was queued as read-ahead.
+    pub fn remove_read_ahead(&mut self, name: Wanted) -> bool {
+        let index = self.read_ahead.iter().position(|queued| *queued == name);
+        index.and_then(|index| self.read_ahead.remove(index)).is_some()
+    }
+
+    pub fn pop(&mut self) -> Option<Wanted> {
         self.waited.pop().or_else(|| self.read_ahead.pop_front())
     }
 
@@ -49,7 +67,7 @@ impl Queue {
 
     /// Whether the queue has only read-ahead of chunks that were small enough to be uploaded inline.
     pub fn is_small_read_ahead(&self) -> bool {
-        !self.is_waited_for() && self.read_ahead.iter().all(|name| name.topic == Topic::Requests)
+        !self.is_waited_for() && self.read_ahead.iter().all(|queued| queued.name.topic == Topic::Requests)
     }
 
     /// Whether a reader waits for the next chunk.
@@ -62,9 +80,9 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn name(offset: u64) -> ChunkName {
+    fn name(offset: u64) -> Wanted {
         let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());
-        ChunkName { topic: Topic::Chunks, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] }
+        ChunkName { topic: Topic::Chunks, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] }.into()
     }
 
     #[test]
@@ -78,7 +96,7 @@ mod tests {
         queue.prioritize(name(11), 2);
         queue.prioritize(name(99), 2);
         assert_eq!((queue.len(), queue.is_waited_for()), (8, true));
-        let order: Vec<u64> = std::iter::from_fn(|| queue.pop()).map(|name| name.offset).collect();
+        let order: Vec<u64> = std::iter::from_fn(|| queue.pop()).map(|wanted| wanted.name.offset).collect();
         assert_eq!(order, [10, 20, 11, 2, 12, 0, 1, 3]);
         assert!(queue.is_empty() && !queue.is_waited_for());
     }

@@ -60,6 +60,8 @@ pub(crate) struct Entry<W> {
     pub is_carried_over: bool,
     /// An earlier session that may have applied the change; see [`Request::done_in`].
     pub done_in: Option<SessionId>,
+    /// See [`Request::lender`].
+    pub lender: Option<SessionId>,
     pub attempts: Attempts,
     /// A server had acknowledged the change before.
     pub is_replay: bool,
@@ -96,6 +98,7 @@ impl<W> Entry<W> {
             seen: None,
             is_carried_over: false,
             done_in: None,
+            lender: None,
             attempts: Attempts::default(),
             is_replay: false,
             is_provisional: false,
@@ -134,7 +137,7 @@ impl<W> Entry<W> {
         let then = then.collect();
         let seen = self.seen.filter(|_| self.needs_conflict_check());
         let (op, done_in) = (take_op(&mut self.op), self.done_in);
-        (Request { acked, time: self.time, op, local: self.local, then, seen, done_in }, payload)
+        (Request { acked, time: self.time, op, local: self.local, then, seen, done_in, lender: self.lender }, payload)
     }
 
     /// Whether the server must check a carried-over change against other clients' later changes. A create or link whose

@@ -17,6 +17,7 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         entry.order = self.queue.next_order();
         entry.first_order = entry.order;
+        entry.lender = self.lender.filter(|_| matches!(entry.op, Op::View(_)));
         if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
             let extension = entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
             if let Extension::Path(path) = &mut **extension {

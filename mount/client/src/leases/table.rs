@@ -200,6 +200,11 @@ impl Leases {
         self.granted(at, &kept)
     }
 
+    /// Ends all leases of a session that is pinned to a mark. The server tracks none of those.
+    pub fn forget_all(&self) {
+        self.table().granted.clear();
+    }
+
     /// How many leases the table has, including expired ones.
     pub fn held(&self) -> usize {
         self.table().granted.len()

@@ -15,9 +15,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// TCP, TLS, Kafka's handshake and SASL.
-pub(super) const ROUND_TRIPS_TO_CONNECT: u32 = 8;
-
 pub(super) struct Guest {
     relay: Arc<Relay>,
     own: Option<KafkaLog>,

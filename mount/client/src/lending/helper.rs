@@ -13,7 +13,7 @@ use kfs_kafka::{KafkaLog, KafkaSettings};
 use kfs_sys::control::RELEASE;
 use kfs_sys::control::logins::{self, Turn};
 use kfs_sys::signals::Signals;
-use kfs_sys::socket::{Channel, IDLE_TIMEOUT, Server};
+use kfs_sys::socket::{Channel, IDLE_TIMEOUT};
 use proto::login::DeviceCredential;
 use proto::message::UserName;
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The result of the helper's login.
 type Ready = SetOnce<Result<Arc<Host>, Arc<ConnectError>>>;
 
-/// What a helper reads from its standard output, which is a socket. Arguments would be visible to every user.
+/// A helper reads these from its standard output, which is a socket. Arguments would be visible to every user.
 #[derive(Serialize, Deserialize)]
 struct Settings {
     kafka: KafkaSettings,
@@ -99,8 +99,7 @@ pub fn run(args: &[OsString]) -> anyhow::Result<()> {
             served
         }
     };
-    let server = Server::start(listener, rustix::process::geteuid().as_raw(), answer)?;
-    let listening = Listening { path: socket, _server: server };
+    let listening = Listening::start(listener, socket, answer)?;
     let is_busy = || Arc::strong_count(&last_use) > 1;
     let work = async {
         let _ = host.set(log_in(login).await);
@@ -134,7 +133,8 @@ async fn log_in(login: Login) -> Result<Arc<Host>, Arc<ConnectError>> {
     let log = log.map_err(|error| super::lost(&error.to_string()))?.map_err(ConnectError::Log)?;
     let start = Start { config: login.with_log(Arc::new(log)), loan: None, is_eager: true };
     // Each guest checks the keys against its own pins.
-    let host = Host::new(Client::connect_with_state(start, None).await.map_err(crate::kafka::root_cause)?, None);
+    let client = Client::connect_with_state(start, None).await.map_err(crate::kafka::root_cause)?;
+    let host = Host::new(client, None, Default::default);
     host.prepare().await.map(|()| host)
 }
 

@@ -6,7 +6,7 @@
 use super::{Ask, Event, HEARTBEAT, key_of};
 use crate::connect::Login;
 use crate::connection::Tap;
-use crate::{Client, ConnectError, Loan};
+use crate::{Client, ConnectError, FlushedSessions, Loan};
 use bytes::Bytes;
 use kfs_base::mutex::lock;
 use kfs_sys::control::logins::Turn;
@@ -18,6 +18,7 @@ use proto::message::ShareLogin;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
+use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
@@ -40,6 +41,7 @@ const MAX_STREAMS: usize = 64;
 pub struct Host {
     pub(super) client: Client,
     state: Option<PathBuf>,
+    flushed: Box<dyn Fn() -> FlushedSessions + Send + Sync>,
     runtime: Handle,
     /// Unused tickets, and when they were requested.
     tickets: tokio::sync::Mutex<(Vec<ShareLogin>, u64)>,
@@ -47,11 +49,11 @@ pub struct Host {
 
 /// A login socket, which is removed on drop.
 pub(super) struct Listening {
-    pub path: PathBuf,
-    pub _server: Server,
+    path: PathBuf,
+    _server: Server,
 }
 
-/// What a guest gets, or why it gets nothing.
+/// A guest's loan and its host, or the reason for a refusal.
 pub(super) type Offer = Result<(Arc<Host>, Loan), Arc<ConnectError>>;
 
 /// One guest's connection.
@@ -67,9 +69,14 @@ struct Relay {
 
 impl Host {
     /// Call this inside the runtime. `state` is the directory in which `home` pins keys.
-    pub fn new(home: Client, state: Option<PathBuf>) -> Arc<Host> {
+    pub fn new(
+        home: Client,
+        state: Option<PathBuf>,
+        flushed: impl Fn() -> FlushedSessions + Send + Sync + 'static,
+    ) -> Arc<Host> {
+        let flushed = Box::new(flushed);
         let state = state.filter(|dir| dir.to_str().is_some());
-        Arc::new(Host { client: home, state, runtime: Handle::current(), tickets: Default::default() })
+        Arc::new(Host { client: home, state, flushed, runtime: Handle::current(), tickets: Default::default() })
     }
 
     /// Serves the processes that have the same credential and configuration, until the runtime ends.
@@ -78,7 +85,7 @@ impl Host {
         let answer = move |channel| serve(channel, &host.runtime, Arc::clone(&host).quick_loan());
         let listen = || -> io::Result<Listening> {
             let (listener, path) = Turn::take()?.bind(&key)?;
-            Ok(Listening { path, _server: Server::start(listener, rustix::process::geteuid().as_raw(), answer)? })
+            Listening::start(listener, path, answer)
         };
         match listen() {
             Ok(listening) => drop(self.runtime.spawn(async move {
@@ -127,6 +134,7 @@ impl Host {
         let context = &self.client.inner.context;
         let now = context.now();
         ticket.done.server_time_ms = now.secs * 1000 + i64::from(now.nanos / 1_000_000);
+        let of_requests = Duration::from_millis(self.client.health().trips().least_ms);
         let loan = Loan {
             ticket,
             pair: context.identity.pair.clone(),
@@ -136,7 +144,8 @@ impl Host {
             prefix: context.config.prefix.clone(),
             state: self.state.clone(),
             timeout: context.config.timeout,
-            round_trip: Duration::from_millis(self.client.health().trips().least_ms),
+            round_trip: context.config.log.round_trip().unwrap_or(of_requests),
+            flushed: FlushedSessions::new(),
         };
         Ok((self, loan))
     }
@@ -164,6 +173,16 @@ impl Host {
     }
 }
 
+impl Listening {
+    pub fn start(
+        listener: UnixListener,
+        path: PathBuf,
+        answer: impl Fn(Channel) -> io::Result<()> + Send + Sync + 'static,
+    ) -> io::Result<Listening> {
+        Ok(Listening { path, _server: Server::start(listener, rustix::process::geteuid().as_raw(), answer)? })
+    }
+}
+
 impl Drop for Listening {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.path);
@@ -177,13 +196,16 @@ pub(super) fn serve(
     offer: impl Future<Output = Offer> + Send + 'static,
 ) -> io::Result<()> {
     let mut beat = Instant::now();
-    let offer = channel.wait_for(runtime, offer, || {
+    let mut offer = channel.wait_for(runtime, offer, || {
         if beat.elapsed() >= HEARTBEAT {
             beat = Instant::now();
             // After a failure, the wait ends.
             let _ = channel.send(&());
         }
     })?;
+    if let Ok((host, loan)) = &mut offer {
+        loan.flushed = (host.flushed)();
+    }
     channel.send(&offer.as_ref().map(|(_, loan)| loan).map_err(Arc::as_ref))?;
     let Ok((host, _)) = offer else { return Ok(()) };
     let (events, queue) = mpsc::sync_channel(MAX_EVENTS);

@@ -253,6 +253,14 @@ impl Requests {
         self.session.state().core.skips_recalls = true;
     }
 
+    pub(crate) fn set_lender(&self, lender: Option<SessionId>) {
+        self.session.state().core.lender = lender;
+    }
+
+    pub(crate) fn has_lender(&self) -> bool {
+        self.session.inspect(|core| core.lender.is_some())
+    }
+
     /// After [`Requests::skip_recalls`]: runs one metadata read that does wait for mounts' locally completed changes.
     /// Returns `None` if its subject does not exist, or if all reads wait anyway.
     pub async fn catch_up(&self, view: View) -> Result<Option<Outcome>, CallError> {

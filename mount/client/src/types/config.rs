@@ -6,7 +6,9 @@ use proto::keys::{KeyPair, NamespaceKey};
 use proto::log::Log;
 use proto::login::DeviceCredential;
 use proto::message::{ShareLogin, UserName};
+use proto::{NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +59,10 @@ impl From<ClientConfig> for Start {
     }
 }
 
-/// What a process that has logged in gives another, so that it can open a session of its own.
+/// A mount's session in each namespace, or none unless it has sent all its changes.
+pub type FlushedSessions = BTreeMap<NamespaceId, SessionId>;
+
+/// The ticket and keys with which a process opens a session of its own under another's login.
 #[derive(Serialize, Deserialize)]
 pub struct Loan {
     pub(crate) ticket: ShareLogin,
@@ -70,6 +75,7 @@ pub struct Loan {
     pub(crate) state: Option<PathBuf>,
     pub(crate) timeout: Duration,
     pub(crate) round_trip: Duration,
+    pub(crate) flushed: FlushedSessions,
 }
 
 /// The location and limits of the journal, which keeps pending changes for the next start.

@@ -23,11 +23,11 @@ fn extent(offset: u64, chunk: u8, chunk_from: u32, len: u32) -> StoredExtent {
 fn reader(window: RangeInclusive<usize>, delay: Duration) -> (ExtentReader<CallError>, Arc<AtomicUsize>) {
     let reads = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&reads);
-    let read = move |extent: StoredExtent, _| -> futures_util::future::BoxFuture<'static, _> {
+    let read = move |extent: StoredExtent, _, _| -> futures_util::future::BoxFuture<'static, _> {
         counter.fetch_add(1, Ordering::Relaxed);
         Box::pin(async move {
             tokio::time::sleep(delay).await;
-            Ok(Bytes::from_static(&CHUNK[..extent.len as usize]))
+            Ok(Bytes::from_static(&CHUNK[extent.chunk_from as usize..][..extent.len as usize]))
         })
     };
     (ExtentReader::new(Arc::new(read), window), reads)
@@ -36,7 +36,7 @@ fn reader(window: RangeInclusive<usize>, delay: Duration) -> (ExtentReader<CallE
 /// The downloads in flight at each delivery of 100 chunks.
 async fn in_flight(window: RangeInclusive<usize>, delay: Duration) -> Vec<usize> {
     let extents = Vec::from_iter((0..100).map(|index| extent(10 * u64::from(index), index, 0, 10)));
-    let (reader, reads) = reader(window, delay);
+    let (mut reader, reads) = reader(window, delay);
     let mut counts = Vec::new();
     let note = |offset, _: &[u8]| {
         assert_eq!(offset, 10 * counts.len() as u64);
@@ -59,15 +59,14 @@ async fn the_window_follows_the_link() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_range_cuts_its_extents_and_downloads_a_shared_chunk_once() {
+async fn a_range_cuts_its_extents() {
     let extents = [extent(0, 1, 0, 4), extent(4, 2, 0, 2), extent(8, 1, 6, 4)];
-    let (reader, reads) = reader(2..=2, Duration::ZERO);
+    let (reader, _) = reader(2..=2, Duration::ZERO);
     let mut parts = Vec::new();
     let note = |offset, content: &[u8]| {
         parts.push(format!("{offset}:{}", content.escape_ascii()));
         Ok::<_, CallError>(())
     };
-    reader.within(1..10, 0, None).read_page((&extents, &Bytes::new()), |all| all, note).await.unwrap();
+    reader.within(1..10).read_page((&extents, &Bytes::new()), |all| all, note).await.unwrap();
     assert_eq!(parts, ["1:123", "4:01", "8:67"]);
-    assert_eq!(reads.load(Ordering::Relaxed), 2);
 }

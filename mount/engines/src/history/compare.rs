@@ -169,6 +169,8 @@ async fn content_hash(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<[blake3:
     let _reservation = tree.reserve(attr.allocated).await;
     let (mut bytes, mut holes) = (Box::new(blake3::Hasher::new()), Box::new(blake3::Hasher::new()));
     let (mut next, mut end) = (Some(0), 0_u64);
+    // Many files are compared at once, so each reads little ahead.
+    let mut reader = tree.session.reader(2..=2);
     while let Some(from) = next {
         let page = tree.extents(path, attr.ino, from).await?;
         next = page.next;
@@ -180,8 +182,7 @@ async fn content_hash(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<[blake3:
             end = offset + content.len() as u64;
             Ok::<_, SessionError>(())
         };
-        // Many files are compared at once, so each reads little ahead.
-        let read = tree.session.reader(2..=2).read_page((&page.extents, &page.payload), |all| all, hash);
+        let read = reader.read_page((&page.extents, &page.payload), |all| all, hash);
         read.await.map_err(RemoteError::call(path))?;
     }
     Ok([bytes.finalize(), holes.finalize()])

@@ -19,6 +19,9 @@ pub const HOME_ID_PREFIX: &str = "@home.";
 /// Users cannot put this in a name, so a [`part_name`] never collides with a share's own snapshot.
 const PART_SEPARATOR: char = '@';
 
+/// Sorts by time, and has no colon, which Windows and Samba refuse in names.
+const STATE_NAME_FORMAT: &str = "%Y-%m-%d_%H-%M-%S";
+
 /// Changes reach the server within this many seconds of their date.
 const RECENT_SECS: i64 = 15;
 
@@ -134,7 +137,8 @@ impl Moment {
 
     fn parse(text: String, now: &ZonedDateTime) -> Moment {
         let as_phrase = || {
-            let normal = phrase::normalize(&text);
+            let listed = DateTime::strptime(STATE_NAME_FORMAT, text.trim());
+            let normal = listed.map_or_else(|_| phrase::normalize(&text), |local| local.to_string());
             match parse(&normal, now) {
                 Ok(When::Snapshot(_)) | Err(Invalid::Syntax) => phrase::parse(&normal, now).map(When::Time),
                 exact => exact,
@@ -181,6 +185,13 @@ pub fn version_id(mark: &Mark) -> String {
         MarkId::LEGACY => format!("@{}.{}.{}", mark.at.epoch.0, mark.at.offset, mark.at.index),
         MarkId(id) => format!("@{id}"),
     }
+}
+
+/// The name in `.kfs-history` of the state whose last change was at `time`. It is rounded up, to include that change.
+/// A time that a clock change repeats has no name.
+pub fn state_name(time: Time, zone: &TimeZone) -> Option<String> {
+    let local = zone.to_datetime(Timestamp::from_second(time.secs + i64::from(time.nanos > 0)).ok()?);
+    (!zone.to_ambiguous_timestamp(local).is_ambiguous()).then(|| local.strftime(STATE_NAME_FORMAT).to_string())
 }
 
 /// The id and time of a mark, for messages.
@@ -312,6 +323,18 @@ mod tests {
         for time in [moment("now", -1), moment("now", 1).fixed(), moment("1s ago", 1)] {
             assert!(matches!(selectors(&time)[..], [When::Time(_)]), "{time:?}");
         }
+    }
+
+    #[test]
+    fn a_listed_name_selects_a_time_at_or_just_after_its_change() {
+        let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").expect("valid");
+        let time = |utc: &str, nanos| Time { secs: utc.parse::<Timestamp>().unwrap().as_second(), nanos };
+        let name = state_name(time("2026-12-01T13:30:04Z", 1), &berlin).unwrap();
+        assert_eq!(name, "2026-12-01_14-30-05");
+        assert_eq!(state_name(time("2026-10-25T00:30:00Z", 0), &berlin), None);
+        let now = "2026-12-02T00:00:00Z".parse::<Timestamp>().unwrap().to_zoned_datetime(berlin);
+        let moment = Moment::parse(name.clone(), &now);
+        assert_eq!(moment.readings(), [When::Snapshot(name), When::Time(time("2026-12-01T13:30:05Z", 0))]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub(crate) use rechunk::referenced_prefix;
 pub use relocation::SmallFile;
 
 use bytes::Bytes;
-use kfs_client::content::ExtentReader;
+use kfs_client::content::{ChunkCache, ChunkReader, Extent, ExtentReader, Fetch, ReadError, ReadExtent};
 use kfs_client::reply::ReplyType;
 use kfs_client::{CallError, Client, Request, part};
 use proto::Ino;
@@ -21,6 +21,9 @@ use proto::message::{
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+
+/// The memory for the chunks that later extents of one file may need.
+const FILE_CACHE_BYTES: usize = 12 << 20;
 
 #[derive(Clone)]
 pub struct Session(pub Client);
@@ -57,6 +60,15 @@ impl From<CallError> for SessionError {
     }
 }
 
+impl From<ReadError> for SessionError {
+    fn from(error: ReadError) -> SessionError {
+        match error {
+            ReadError::Call(error) => error.into(),
+            ReadError::Unreadable(reason) => SessionError::unreadable(reason),
+        }
+    }
+}
+
 impl Session {
     /// Returns the outcome and the reply's payload.
     pub async fn request(&self, op: Op, extension: Option<Extension>) -> Result<(Outcome, Bytes), SessionError> {
@@ -82,15 +94,27 @@ impl Session {
     }
 
     pub(crate) fn reader(&self, window: RangeInclusive<usize>) -> ExtentReader<SessionError> {
-        let session = self.clone();
-        ExtentReader::new(Arc::new(move |extent, payload| Box::pin(session.clone().read(extent, payload))), window)
+        ExtentReader::new(self.file_source(), window)
     }
 
-    /// The content of an extent that came with this payload.
-    pub async fn read(self, extent: StoredExtent, payload: Bytes) -> Result<Bytes, SessionError> {
-        let inline = extent.inline.map(|(from, len)| part(&payload, from, len).ok_or_else(SessionError::wrong_reply));
-        part(&read_chunk(self.client(), &extent, inline.transpose()?).await?, extent.chunk_from, extent.len)
-            .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
+    /// Reads the extents of one file. It downloads each chunk once if they come in order.
+    pub(crate) fn file_source(&self) -> ReadExtent<SessionError> {
+        let chunks = ChunkReader::new(self.client().content().clone(), ChunkCache::new(FILE_CACHE_BYTES), None);
+        let (client, spill) = (self.0.clone(), Arc::default());
+        Arc::new(move |stored, payload, is_exact| {
+            let (client, chunks) = (client.clone(), chunks.clone());
+            let fetch = Fetch { reader: Some(0), is_exact, spill: Some(Arc::clone(&spill)) };
+            Box::pin(async move {
+                if let Some((from, len)) = stored.inline {
+                    let sealed = part(&payload, from, len).ok_or_else(SessionError::wrong_reply)?;
+                    chunks.cache().insert(stored.chunk, decrypt(&client, &stored, sealed).await?);
+                }
+                let extent = Extent::from(&stored);
+                let plain = chunks.read(&extent, &fetch, &client.patience()).await?;
+                chunks.cache().evict_if_consumed(&extent.chunk, extent.range().end);
+                Ok(plain)
+            })
+        })
     }
 
     pub fn decrypt_link(&self, target: SealedValue) -> Result<Bytes, SessionError> {
@@ -179,11 +203,7 @@ fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     }
 }
 
-async fn read_chunk(client: &Client, extent: &StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
-    let sealed = match inline {
-        Some(sealed) => sealed,
-        None => client.content().download(&extent.chunk, Some(0), &client.patience()).await?,
-    };
+async fn decrypt(client: &Client, extent: &StoredExtent, sealed: Bytes) -> Result<Bytes, SessionError> {
     let plain = client.content().decrypt(extent.key.clone(), extent.chunk.hash, extent.len, sealed).await;
     plain.map_err(SessionError::unreadable)
 }

@@ -120,10 +120,11 @@ impl<'a> Fill<'a> {
         let source = attr_of(&step.input().node);
         let copy = self.create(step).await?;
         let mut next = (source.kind == FileKind::File && source.allocated > 0).then_some(0);
+        let content = self.from.session.file_source();
         while let Some(from) = next {
             let page = self.from.extents(step.path.as_os_str(), source.ino, from).await?;
             next = page.next;
-            self.from.copy_page(page, (&self.to.session, copy.ino), Some(&self.budget), bar).await?;
+            self.from.copy_page((page, &content), (&self.to.session, copy.ino), Some(&self.budget), bar).await?;
         }
         self.finish(step, &copy).await?;
         Ok(copy.ino)

@@ -148,7 +148,7 @@ impl Download<'_> {
                 ensure!(now.finalize() == earlier.finalize(), Overwritten(shown(path)));
             }
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
-            reader.turn_page(&page.extents, page.payload);
+            reader.turn_page(page.payload);
             for extent in page.extents {
                 while !reader.has_room(|window| allowance.window(window.max(least_window())))
                     && let Some(done) = reader.finish_oldest().await?

@@ -10,7 +10,7 @@ use crate::remote::{Entry, ExtentPage, RemoteError};
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
-use kfs_client::content::MAX_WINDOW;
+use kfs_client::content::{ExtentReader, MAX_WINDOW, ReadExtent};
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,6 +24,7 @@ const MIN_CHARGED_BYTES: u64 = 32 << 10;
 /// The version that a file had when it was opened.
 pub struct PinnedFile {
     entry: Entry,
+    source: ReadExtent<SessionError>,
     /// Pages with the offsets that they describe, oldest first.
     pages: Mutex<VecDeque<(Range<u64>, Arc<ExtentPage>)>>,
 }
@@ -32,7 +33,7 @@ impl PinnedFile {
     pub async fn open(entry: Entry) -> Result<PinnedFile> {
         let page = load_page(&entry, 0).await?;
         let entry = Entry { attr: page.attr.clone(), ..entry };
-        let file = PinnedFile { entry, pages: Mutex::default() };
+        let file = PinnedFile { source: entry.tree.session.file_source(), entry, pages: Mutex::default() };
         file.keep(0, page);
         Ok(file)
     }
@@ -43,16 +44,14 @@ impl PinnedFile {
 
     /// Passes the bytes that the file has in `range` to `sink`, in order and with zeros for holes.
     pub async fn read(&self, range: Range<u64>, flow: &Flow, mut sink: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let Entry { tree, attr, .. } = &self.entry;
-        let (mut offset, end) = (range.start, range.end.min(attr.size));
+        let (mut offset, end) = (range.start, range.end.min(self.entry.attr.size));
         let allowance = flow.admit(end.saturating_sub(offset).max(MIN_CHARGED_BYTES)).await;
         while offset < end {
             let page = self.page_at(offset).await?;
             let wanted = offset..page.next.unwrap_or(end).min(end);
             let overlapping = page.extents.iter().filter(|it| it.offset < wanted.end && end_of(it) > wanted.start);
             let extents = &Vec::from_iter(overlapping.cloned());
-            let reader = tree.session.reader(MAX_WINDOW..=MAX_WINDOW);
-            let reader = reader.within(wanted.clone(), attr.ino.0, Some(tree.session.client().content().clone()));
+            let mut reader = ExtentReader::new(self.source.clone(), MAX_WINDOW..=MAX_WINDOW).within(wanted.clone());
             let deliver = |start: u64, content: &[u8]| {
                 fill_hole(std::mem::replace(&mut offset, start + content.len() as u64)..start, &mut sink)?;
                 sink(content)

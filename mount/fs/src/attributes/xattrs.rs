@@ -170,7 +170,7 @@ impl Attributes {
     }
 }
 
-pub fn is_listed(name: &[u8], trusted: bool) -> bool {
+fn is_listed(name: &[u8], trusted: bool) -> bool {
     trusted || !name.starts_with(TRUSTED)
 }
 

@@ -87,7 +87,7 @@ impl Chunks {
 
     /// Submits the merge of one run. Returns `None` if one of its chunks is not in memory.
     fn merge(&self, (ino, offset): (Ino, u64), run: Run) -> Option<Submitted> {
-        let parts = run.iter().map(|(chunk, from, len)| part(&self.blocks.get(chunk)?, *from, *len));
+        let parts = run.iter().map(|(chunk, from, len)| part(&self.cache().whole(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
         let sealed = self.context.client().content().encrypt_now(&plain).ok()?;
         let piece = Box::new(inline_piece(&sealed, offset, plain.len() as u32, 0));

@@ -37,7 +37,7 @@ impl Chunks {
         let names = Vec::from_iter(extents.iter().map(|extent| extent.chunk));
         let is_cached = match &self.context.config().tier {
             Some(disk_cache) => timeout.wait(disk_cache.has_all(names)).await?,
-            None => names.iter().all(|name| self.blocks.contains(name)),
+            None => names.iter().all(|name| self.cache().whole(name).is_some()),
         };
         Ok(if is_cached { Reply::Cached } else { Reply::Missing })
     }
@@ -45,7 +45,7 @@ impl Chunks {
     /// Caches an extent's chunk. The inner error says why the disk cache did not take the chunk.
     async fn warm_chunk(&self, extent: &Extent, timeout: &WaitLimit) -> Result<Result<(), String>, FsError> {
         let Some(disk_cache) = &self.context.config().tier else {
-            return self.block(extent, None, timeout).await.map(|_| Ok(()));
+            return Ok(self.reader.cache_whole(extent, timeout).await.map(Ok)?);
         };
         timeout.renew();
         if timeout.wait(disk_cache.refresh(&extent.chunk)).await? {

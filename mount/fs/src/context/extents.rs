@@ -3,18 +3,9 @@
 //! Extents do not overlap, and each lies in a known range. A known range without an extent is a hole. The metadata
 //! cache decides how long a map is valid.
 
-use proto::chunk::{ChunkName, WrappedKey};
+pub use kfs_client::content::Extent;
 use proto::message::StoredExtent;
 use std::collections::BTreeMap;
-
-/// Maps `len` bytes of a file to the decrypted content of `chunk`, starting at `chunk_from`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Extent {
-    pub len: u32,
-    pub chunk: ChunkName,
-    pub chunk_from: u32,
-    pub key: WrappedKey,
-}
 
 /// The known part of one file's extent map.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +21,13 @@ pub struct ExtentMap {
 pub enum Part {
     Hole { len: u64 },
     Data(Extent),
+}
+
+impl Part {
+    /// The extents among these parts.
+    pub fn extents(parts: &[Part]) -> impl Iterator<Item = &Extent> {
+        parts.iter().filter_map(|part| if let Part::Data(extent) = part { Some(extent) } else { None })
+    }
 }
 
 impl ExtentMap {
@@ -53,7 +51,7 @@ impl ExtentMap {
         let to = if end { u64::MAX } else { last.max(from) };
         self.remove_range(from, to);
         for e in extents {
-            self.put(e.offset, Extent { len: e.len, chunk: e.chunk, chunk_from: e.chunk_from, key: e.key.clone() });
+            self.put(e.offset, e.into());
         }
         self.mark_known(from, to);
         to
@@ -196,6 +194,7 @@ fn without_prefix(mut extent: Box<Extent>, skipped: u32) -> Box<Extent> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use proto::chunk::{ChunkName, WrappedKey};
     use proto::log::Topic;
     use proto::{Epoch, SessionId};
 

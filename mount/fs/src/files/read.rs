@@ -36,9 +36,9 @@ impl Files {
         self.chunks.cache_status()
     }
 
-    /// Tells whether downloads are so slow that the kernel should read little ahead.
-    pub fn watch_thin_link(&self) -> tokio::sync::watch::Receiver<bool> {
-        self.chunks.watch_thin_link()
+    /// Whether the server is so far away that the kernel should read little ahead.
+    pub fn is_far(&self) -> bool {
+        self.lookahead.is_far()
     }
 
     /// Returns data read under a lock only once the lock is confirmed. A late reply may predate the end of the session,

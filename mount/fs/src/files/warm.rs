@@ -32,10 +32,7 @@ impl Files {
         self.writer.wait_acknowledged(handle.file(), timeout).await?;
         self.changes.wait_for_extent_changes(ino, timeout).await?;
         let mapped = self.meta.content(ino, offset, offset.saturating_add(STEP_BYTES), timeout).await?;
-        let mut extents = Vec::from_iter(mapped.parts.into_iter().filter_map(|part| match part {
-            Part::Data(extent) => Some(extent),
-            Part::Hole { .. } => None,
-        }));
+        let mut extents = Vec::from_iter(Part::extents(&mapped.parts).cloned());
         extents.sort_unstable_by_key(|extent| extent.chunk);
         extents.dedup_by_key(|extent| extent.chunk);
         Ok(extents)

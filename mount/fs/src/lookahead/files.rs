@@ -11,18 +11,18 @@ mod plan;
 
 use super::listings::InFlight;
 use super::{HIGH_LATENCY_MS, Lookahead};
-use crate::chunks::MAX_HEAD_BYTES;
-use crate::context::{Extent, Part};
 use crate::error::FsError;
 use crate::meta::{CachedEntry, Coverage, Meta, content_view};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kfs_base::mutex::lock;
+use kfs_client::content::Fetch;
 use kfs_client::{Reply, WaitLimit};
 use order::{File, Tree};
 use plan::{Link, Planner, Prefetch};
 use proto::Ino;
-use proto::chunk::CHUNK_BYTES;
+use proto::chunk::INLINE_BYTES;
 use proto::clock::monotonic_ms;
+use proto::log::Topic;
 use std::sync::{Arc, Mutex};
 
 pub use plan::Usage;
@@ -79,30 +79,16 @@ impl Lookahead {
     fn link(&self) -> Link {
         let round_trip_ms = self.context.client().health().trips().least_ms;
         Link {
-            rate: self.chunks.link_rate(),
             round_trip_ms,
             max_bytes: self.read_ahead_limit(),
             requests: self.files.requested.count(),
-            loading_bytes: self.chunks.loading_bytes(),
+            loading_bytes: self.chunks.cache().loading_bytes(),
             cache_bytes: self.chunks.largest_cache_bytes(),
         }
     }
 
-    /// The file's first extent, if the bytes before `end` should be downloaded without the rest of their chunk.
-    ///
-    /// A head is at most half of its extent, so a file that is read completely still reaches the disk cache.
-    pub fn head_extent(&self, ino: Ino, size: u64, end: u64) -> Option<Extent> {
-        let is_head = size > LARGE_FILE_BYTES && end <= MAX_HEAD_BYTES && self.chunks.link_rate().is_thin();
-        if !is_head || self.files.usage() == Usage::Whole {
-            return None;
-        }
-        match self.changes.last_content(ino, 0, CHUNK_BYTES as u64)?.1.into_iter().next()? {
-            Part::Data(extent) if extent.chunk_from == 0 && 2 * end <= extent.len.into() => Some(extent),
-            _ => None,
-        }
-    }
-
-    fn start_prefetch(self: &Arc<Self>, Prefetch { maps, maps_per_record, content }: Prefetch) {
+    fn start_prefetch(self: &Arc<Self>, Prefetch { maps, maps_per_record, content, expected_bytes }: Prefetch) {
+        self.context.client().content().prepare_transfer(Topic::Bulk, expected_bytes);
         // Content needs its extent map again if the lease has ended.
         let needed = content.iter().map(|(file, _)| file.ino).chain(maps);
         let unknown = needed.filter(|ino| !self.is_prefetching(*ino) && !self.meta.is_mapped(*ino));
@@ -136,20 +122,18 @@ impl Lookahead {
         let count = mapped.len();
         let mut batches = mapped.ready_chunks(count);
         while let Some(batch) = batches.next().await {
-            self.load_mapped(batch.into_iter().flatten(), timeout);
+            self.load_mapped(batch.into_iter().flatten());
         }
     }
 
-    fn load_mapped(&self, content: impl Iterator<Item = (File, u64)>, timeout: &WaitLimit) {
-        let mut parts = Vec::new();
-        for (file, end) in content {
-            if let Some(extent) = self.head_extent(file.ino, file.size, end) {
-                self.chunks.prefetch_head(extent, end as u32, timeout.clone());
-            } else if let Some(content) = self.meta.cached_content(file.ino, 0, end) {
-                parts.extend(content.parts.unwrap_or_default());
-            }
+    fn load_mapped(&self, content: impl Iterator<Item = (File, u64)>) {
+        let content = Vec::from_iter(content);
+        let is_far = self.is_far();
+        let is_exact = |(file, end): &(File, u64)| is_far && *end < file.size && file.size > INLINE_BYTES as u64;
+        for same in content.chunk_by(|one, next| is_exact(one) == is_exact(next)) {
+            let parts = same.iter().filter_map(|(file, end)| self.cached_parts(file.ino, 0..*end)).flatten();
+            self.chunks.load(&Vec::from_iter(parts), &Fetch { is_exact: is_exact(&same[0]), ..Fetch::default() });
         }
-        self.chunks.load_all(&parts, None);
     }
 }
 

@@ -4,40 +4,28 @@
 //!   typical directory costs two round trips, however many names are looked up.
 //! * For a program that walks a tree with listings (find, ls -R, grep -r) or lookups (git status), the next directories
 //!   and their subtrees are prefetched. One reply brings hundreds of entries.
-//! * Both apply only where replies can be cached. The constants here and in `listings/walk.rs` bound them.
+//! * Both apply only where replies can be cached. The constants in `listings/` bound them.
 
+mod plan;
 mod walk;
 
-use super::{HIGH_LATENCY_MS, Lookahead};
+use super::Lookahead;
 use crate::error::FsError;
-use crate::meta::{Coverage, page_view};
+use crate::meta::{Coverage, LookupOutcome, page_view};
 use kfs_base::mutex::lock;
 use kfs_client::{Reply, Submitted, WaitLimit};
-use lru::LruCache;
+use plan::Planner;
 use proto::message::{Lease, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use walk::{MAX_CANDIDATES, Walk};
+use walk::MAX_CANDIDATES;
 
 /// The entries prefetched by each lookup miss after the first.
 const LATER_PAGE_ENTRIES: u32 = 1024;
-/// The most pages prefetched per directory and period, enough for a directory whose size was underestimated. `large.rs`
-/// handles large directories.
-const MAX_PAGES: u32 = 12;
-/// A directory's page budget resets after this time, when its leases have expired.
-const RETRY_AFTER: Duration = Duration::from_secs(8);
-/// Replaces [`RETRY_AFTER`] if a page could not be cached because another mount uses the directory.
-const UNLEASED_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Both retry delays double up to this while the listings of a directory keep being wasted.
-const MAX_BACKOFF: Duration = Duration::from_secs(32);
-/// The most directories with a [`PageBudget`].
-const MAX_TRACKED_DIRS: usize = 1024;
 
 /// A prefetch of nested single subdirectories stops after this many entries, but completes its last listing.
 const CHAIN_ENTRIES: u32 = 32;
@@ -93,45 +81,10 @@ impl InFlight {
     }
 }
 
-/// Counts the pages prefetched for one directory in the current period.
-struct PageBudget {
-    pages: u32,
-    /// The end of the period.
-    until: Instant,
-    /// The last page came without a lease, as when another mount is filling the directory.
-    is_unleased: bool,
-    /// Consecutive earlier periods that used up their pages.
-    failures: u32,
-}
-
-impl PageBudget {
-    fn new(now: Instant, failures: u32) -> PageBudget {
-        PageBudget { pages: 0, until: now + backoff(RETRY_AFTER, failures), is_unleased: false, failures }
-    }
-
-    fn restart(&mut self, now: Instant) {
-        let has_failed = self.pages >= MAX_PAGES && now < self.until + RETRY_AFTER;
-        // An early attempt, while another mount's creates are paused, does not lengthen the wait.
-        let failures = if has_failed { self.failures.saturating_add(u32::from(now > self.until)) } else { 0 };
-        *self = PageBudget::new(now, failures);
-    }
-}
-
-fn backoff(first: Duration, failures: u32) -> Duration {
-    first.saturating_mul(2u32.saturating_pow(failures)).min(MAX_BACKOFF)
-}
-
+#[derive(Default)]
 pub struct ListingPrefetcher {
-    budgets: Mutex<LruCache<Ino, PageBudget>>,
-    walk: Mutex<Walk>,
+    planner: Mutex<Planner>,
     in_flight: InFlight,
-}
-
-impl Default for ListingPrefetcher {
-    fn default() -> ListingPrefetcher {
-        let budgets = LruCache::new(NonZeroUsize::new(MAX_TRACKED_DIRS).expect("the bound is not zero"));
-        ListingPrefetcher { budgets: Mutex::new(budgets), walk: Mutex::default(), in_flight: InFlight::default() }
-    }
 }
 
 impl Lookahead {
@@ -151,32 +104,17 @@ impl Lookahead {
         };
         // A mount that fills the directory pauses only briefly for readers, so retry as soon as there is a lease.
         let may_be_paused = self.context.config().bursts && self.meta.dir_lease(dir).is_some();
-        let (limit, request_guard) = {
-            let mut budgets = lock(&self.listings.budgets);
-            let now = Instant::now();
-            let budget = budgets.get_or_insert_mut(dir, || PageBudget::new(now, 0));
-            let has_expired = now > budget.until || (budget.is_unleased && may_be_paused);
-            if budget.pages >= MAX_PAGES && !has_expired {
-                return None;
-            }
-            let request_guard = self.listings.in_flight.begin(dir)?;
-            lock(&self.listings.walk).record_lookup(dir, self.meta.cache().parent(dir));
-            if has_expired {
-                budget.restart(now);
-            }
-            budget.pages += 1;
-            (
-                if budget.pages == 1 { self.context.config().dirs.first_entries } else { LATER_PAGE_ENTRIES },
-                request_guard,
-            )
-        };
+        let request_guard = self.listings.in_flight.begin(dir)?;
+        let parent = self.meta.cache().parent(dir);
+        let page = lock(&self.listings.planner).missed(dir, parent, may_be_paused, Instant::now())?;
+        let limit = if page == 1 { self.context.config().dirs.first_entries } else { LATER_PAGE_ENTRIES };
         let is_chain = after == 0 && self.should_prefetch_chain(dir);
         let listing = match is_chain {
             true => View::Walk { dirs: vec![dir], limit: CHAIN_ENTRIES },
             false => page_view(dir, after, limit),
         };
         let (client, views) = (self.context.client(), [View::Lookup { dir, name: name.clone() }, listing]);
-        let mut sent = match client.health().trips().least_ms >= HIGH_LATENCY_MS {
+        let mut sent = match self.is_far() {
             true => client.requests().submit_all(views),
             false => views.map(|view| client.requests().submit(view)).into(),
         };
@@ -192,14 +130,37 @@ impl Lookahead {
                 }
                 lookahead.continue_walk(dir);
             }
-            let is_cached = !matches!(lookahead.meta.cached_coverage(dir), Coverage::Nothing);
-            if !is_cached && let Some(budget) = lock(&lookahead.listings.budgets).get_mut(&dir) {
-                let until = Instant::now() + backoff(UNLEASED_RETRY_AFTER, budget.failures);
-                *budget = PageBudget { pages: MAX_PAGES, until, is_unleased, ..*budget };
+            if lookahead.meta.cached_coverage(dir) == Coverage::Nothing {
+                lock(&lookahead.listings.planner).wasted(dir, is_unleased, Instant::now());
             }
             drop(request_guard);
         });
         sent.pop()
+    }
+
+    /// Records a lookup. In a large directory, prefetches the names that are likely to miss next.
+    pub(super) fn prefetch_in_large_dir(self: &Arc<Self>, dir: Ino, name: &Name, outcome: LookupOutcome) {
+        let bounds = &self.context.config().dirs;
+        let requested = self.meta.with_large_dir(dir, |large, listed| {
+            let due = large.record_lookup(name, outcome, bounds)?;
+            Some((self.begin_listing_request(dir)?, due, large.next_request(dir, due, listed, bounds)))
+        });
+        let Some((request_guard, due, mut view)) = requested.flatten() else { return };
+        if let View::Lookups { names, .. } = &mut view {
+            names.retain(|name| self.meta.cached_name(dir, name).is_none());
+            if names.is_empty() {
+                return;
+            }
+        }
+        let submitted = self.context.client().requests().submit(view.clone());
+        let sent = Instant::now();
+        self.context.on_background_reply(self, submitted, move |lookahead, reply| {
+            if let Some(reply) = reply {
+                lookahead.meta.cache_prefetched(dir, &view, &reply);
+                lookahead.meta.with_large_dir(dir, |large, _| large.record_reply(due, &reply.outcome, sent.elapsed()));
+            }
+            drop(request_guard);
+        });
     }
 
     /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`, so that the path
@@ -208,7 +169,7 @@ impl Lookahead {
         let has_one_subdir = |dir| self.meta.cache().last_attr(dir).is_some_and(|attr| attr.nlink == 3);
         has_one_subdir(dir)
             && self.meta.cache().parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))
-            && self.context.client().health().trips().least_ms >= HIGH_LATENCY_MS
+            && self.is_far()
     }
 
     /// Registers a program's own listing request. Returns `None` if a listing of the directory is in flight.
@@ -224,7 +185,7 @@ impl Lookahead {
     /// Records a lookup that hit the cache. A hit in a prefetched directory advances the tree walk.
     pub(super) fn record_lookup(self: &Arc<Self>, dir: Ino) {
         {
-            let mut walk = lock(&self.listings.walk);
+            let walk = &mut lock(&self.listings.planner).walk;
             if !walk.is_unread(dir) {
                 return;
             }
@@ -236,7 +197,7 @@ impl Lookahead {
     /// Records that a program starts to list a directory, and prefetches the next directories of its tree walk.
     pub fn record_listing(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
-            let mut walk = lock(&self.listings.walk);
+            let walk = &mut lock(&self.listings.planner).walk;
             let parent = self.meta.cache().parent(dir);
             // A listing that was cached without a prefetch is no reason to prefetch more.
             if was_known && !walk.is_unread(dir) {
@@ -256,13 +217,13 @@ impl Lookahead {
 
     fn queue_subdirs(&self, dir: Ino) {
         let dirs = self.meta.cached_subdirs(dir, MAX_CANDIDATES, |_, ino| ino);
-        lock(&self.listings.walk).add_subdirs(dir, &dirs);
+        lock(&self.listings.planner).walk.add_subdirs(dir, &dirs);
     }
 
     /// Requests the listings that the walk will need next.
     fn prefetch_due(self: &Arc<Self>) {
         loop {
-            let due = lock(&self.listings.walk).take_due();
+            let due = lock(&self.listings.planner).walk.take_due();
             if due.is_empty() {
                 return;
             }
@@ -270,7 +231,7 @@ impl Lookahead {
             let begin = |dir: &Ino| Some((*dir, self.listings.in_flight.begin(*dir)?));
             let (known, unknown): (Vec<_>, Vec<_>) =
                 due.iter().filter_map(begin).partition(|(dir, _)| self.is_listed(*dir));
-            lock(&self.listings.walk).finish_requests(due.len() - unknown.len());
+            lock(&self.listings.planner).walk.finish_requests(due.len() - unknown.len());
             // These directories are cached, but their subdirectories may not be.
             known.iter().for_each(|(dir, _)| self.queue_subdirs(*dir));
             if !unknown.is_empty() {
@@ -281,7 +242,7 @@ impl Lookahead {
 
     /// Requests listings together, or separately if they are likely to wait for another mount.
     fn prefetch_listings(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
-        let is_shared = lock(&self.listings.walk).is_shared;
+        let is_shared = lock(&self.listings.planner).walk.is_shared;
         if is_shared { self.list_each(requested) } else { self.list_together(requested) }
     }
 
@@ -289,7 +250,7 @@ impl Lookahead {
     /// separately.
     fn list_together(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
         let dirs = requested.iter().map(|(dir, _)| *dir).collect();
-        let limit = (lock(&self.listings.walk).batch * ENTRIES_PER_DIR) as u32;
+        let limit = (lock(&self.listings.planner).walk.batch * ENTRIES_PER_DIR) as u32;
         let submitted = self.context.client().requests().submit(View::Walk { dirs, limit });
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
@@ -297,11 +258,11 @@ impl Lookahead {
             let done: Vec<Ino> = done.into_iter().map(|(dir, _)| dir).collect();
             // The reply has parents before their children.
             for dir in &listed {
-                lock(&lookahead.listings.walk).set_prefetched(*dir, true);
+                lock(&lookahead.listings.planner).walk.set_prefetched(*dir, true);
                 lookahead.queue_subdirs(*dir);
             }
             {
-                let mut walk = lock(&lookahead.listings.walk);
+                let walk = &mut lock(&lookahead.listings.planner).walk;
                 if !listed.is_empty() {
                     // The other directories did not fit the reply, so they are due again.
                     done.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.set_prefetched(*dir, false));
@@ -324,7 +285,7 @@ impl Lookahead {
                     lookahead.meta.cache_page(0, reply);
                 }
                 drop(request_guard);
-                lock(&lookahead.listings.walk).finish_requests(1);
+                lock(&lookahead.listings.planner).walk.finish_requests(1);
                 lookahead.continue_walk(dir);
             });
         }

@@ -40,7 +40,6 @@ impl Writer {
                 .parts(0, u64::MAX)
                 .for_each(|(offset, data)| add(dirty.is_appended(), offset, Bytes::copy_from_slice(data)));
             self.budget.release(dirty.buffer_cost());
-            state.uploads.clear();
             state.dirty_since = None;
             state.failures.add(lost(file.ino, &CallError::ShutOut.into()));
             let last = state.last_seq;

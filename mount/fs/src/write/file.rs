@@ -11,6 +11,7 @@ use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
 use bytes::Bytes;
 use kfs_base::mutex::lock;
+use kfs_client::content::ChunkWriter;
 use kfs_client::{SessionPosition, WriteAccess};
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId, Time};
@@ -82,11 +83,8 @@ pub struct State {
     pub(super) last_seq: u64,
     /// Batches up to this number are sent as soon as they are ready.
     pub(super) commit_upto: u64,
-    /// Batches that wait for encryption and upload, in order.
-    pub(super) uploads: VecDeque<(u64, Bytes)>,
+    pub(super) chunks: ChunkWriter,
     pub(super) in_flight: VecDeque<SentRequest>,
-    /// Whether the file's upload task is running.
-    pub(super) uploading: bool,
     pub(super) is_reply_task_running: bool,
     /// Whether the write-back task tracks this file.
     pub(super) is_in_dirty_list: bool,

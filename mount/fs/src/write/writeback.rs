@@ -202,11 +202,9 @@ impl Writer {
             let stage = if draft.inline { self.seal_inline(file.ino, state, &draft) } else { Stage::Uploading };
             let upload = (!draft.inline).then(|| draft.plain.clone());
             let seq = state.push_batch(draft, stage, append, None);
-            state.uploads.extend(upload.map(|plain| (seq, plain)));
-        }
-        if !state.uploads.is_empty() && !state.uploading {
-            state.uploading = true;
-            proto::task::spawn_on(self.context.runtime(), self.clone().upload_all(file.clone()));
+            if let Some(plain) = upload {
+                self.upload(file, state, seq, plain);
+            }
         }
     }
 
@@ -385,7 +383,7 @@ impl Writer {
                 }
                 _ => batch.plain.clone(),
             };
-            self.chunks.cache_chunk(extent.chunk, plain);
+            self.chunks.cache().insert(extent.chunk, plain);
         }
     }
 

@@ -10,6 +10,7 @@ mod random;
 mod shared;
 mod sweep;
 mod thin;
+mod traces;
 
 use kfs_client::WaitLimit;
 use kfs_cluster::{CALLER, OWNERS, TestCluster, wait_limit};

@@ -1,4 +1,4 @@
-//! What Python needs beyond [`Channel`]: passed descriptors, and replies in parts.
+//! Extends [`Channel`] for Python with passed descriptors, and replies in parts.
 //!
 //! A request gets any number of messages with the key `part`, and then one with `done` or `error`.
 

@@ -1,7 +1,9 @@
 //! Lists the names in `.kfs-history`, and resolves a name to a past state of its directory.
 
 use super::original::Original;
+use super::trees::Watch;
 use super::views::{State, View};
+use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
@@ -9,9 +11,10 @@ use kfs_base::bytes_lru::BytesLru;
 use kfs_base::mutex::lock;
 use kfs_client::reply::ReplyType;
 use kfs_client::{Client, WaitLimit};
-use kfs_engines::history::when::{Moment, is_recent, part_name};
+use kfs_engines::history::when::{Moment, is_recent, part_name, state_name};
 use kfs_fs::Fs;
 use kfs_fs::error::FsError;
+use proto::Time;
 use proto::message::{Extension, HistoryRequest, HistoryUsage, Mark, MarkId, Refusal, Snapshot, When};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -19,13 +22,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const MAX_DAYS: usize = 1000;
+/// The listing has this many of the latest states, and the last one before each of as many full hours.
+const LATEST_STATES: u64 = 10;
+const HOURS: i64 = 24;
+const HOUR_SECS: i64 = 3600;
 const INTERNAL_PREFIX: &str = "kfs-restore-";
 /// `yesterday` moves with the clock, but `cp -r` must see one tree. So a time name resolves to the same state until it
 /// has been unused for this long.
 const HOLD_TIME: Duration = Duration::from_secs(10);
 const HELD_BYTES: usize = 1 << 20;
 
-/// The past states that time names such as `yesterday` currently resolve to, by live directory and name.
+/// The past states that names currently resolve to, by live directory and name.
 pub struct Names(Mutex<BytesLru<(u64, String), Held>>);
 
 struct Held {
@@ -33,6 +40,10 @@ struct Held {
     used: Instant,
     /// The thread that resolved the name. Only it reuses a very recent time, so the next command's `now` is current.
     tid: Option<u32>,
+    is_time: bool,
+    is_recent: bool,
+    /// While these continue, no snapshot has taken or lost the name.
+    watches: [Watch; 2],
 }
 
 impl Default for Names {
@@ -47,6 +58,8 @@ pub struct Sources<'a> {
     pub original: Option<Original>,
     /// Whether the past includes the shares below the directory.
     pub has_folders: bool,
+    /// Of `live`, and of the original's home.
+    pub watches: [Watch; 2],
 }
 
 impl Names {
@@ -59,9 +72,15 @@ impl Names {
         timeout: &WaitLimit,
     ) -> Result<State, FsError> {
         let (fs, key) = (sources.live, (live_dir, name.to_owned()));
+        let is_unchanged = |held: &Held| (0..2).all(|index| sources.watches[index].continues(held.watches[index]));
+        if let Some(state) = self.held(&key, sources, |held| is_unchanged(held) && (held.tid == tid || !held.is_recent))
+        {
+            return Ok(state);
+        }
         for (when, original) in sources.interpretations(name) {
-            let can_hold = matches!(when, When::Time(_));
-            if can_hold && let Some(state) = self.held(&key, &when, tid) {
+            let (is_time, is_recent) = (matches!(when, When::Time(_)), is_recent(&when));
+            let is_same_time = |held: &Held| is_time && held.is_time && (held.tid == tid || !is_recent);
+            if let Some(state) = self.held(&key, sources, is_same_time) {
                 return Ok(state);
             }
             let holder = original.map_or(fs, |original| &original.home);
@@ -72,13 +91,9 @@ impl Names {
             };
             let in_shares = sources.has_folders.then(|| in_share(fs.client(), &when, mark));
             let state = State { name: name.to_owned(), mark, root, in_shares };
-            if can_hold {
-                lock(&self.0).insert(
-                    key,
-                    Held { state: state.clone(), used: Instant::now(), tid },
-                    2 * (size_of::<State>() + name.len()),
-                );
-            }
+            let watches = sources.watches;
+            let held = Held { state: state.clone(), used: Instant::now(), tid, is_time, is_recent, watches };
+            lock(&self.0).insert(key, held, 2 * (size_of::<Held>() + name.len()));
             return Ok(state);
         }
         Err(FsError::refused(Refusal::NotFound))
@@ -99,15 +114,16 @@ impl Names {
         lock(&self.0).remove(&(live_dir, name.to_owned()));
     }
 
-    fn held(&self, key: &(u64, String), when: &When, tid: Option<u32>) -> Option<State> {
+    fn held(&self, key: &(u64, String), sources: &Sources, is_valid: impl Fn(&Held) -> bool) -> Option<State> {
         let mut names = lock(&self.0);
-        let held = names.get(key)?;
-        (held.used.elapsed() < HOLD_TIME && (held.tid == tid || !is_recent(when))).then(|| held.state.clone())
+        let held = names.get(key).filter(|held| held.used.elapsed() < HOLD_TIME && is_valid(held))?;
+        held.watches = sources.watches;
+        Some(held.state.clone())
     }
 }
 
 impl Sources<'_> {
-    /// The names in `.kfs-history`: snapshots and days. The directory may be missing from some of them.
+    /// The names in `.kfs-history`: snapshots, days and recent states. The directory may be missing from some of them.
     pub async fn list(&self, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
         let mut names = list(self.live.client(), timeout).await?;
         if let Some(original) = &self.original {
@@ -170,15 +186,32 @@ pub async fn find_mark(client: &Client, name: &str, when: &When, timeout: &WaitL
 }
 
 async fn list(client: &Client, timeout: &WaitLimit) -> Result<BTreeSet<String>, FsError> {
-    let (snapshots, usage): (Vec<Snapshot>, HistoryUsage) = tokio::try_join!(
+    let (snapshots, usage, recent): (Vec<Snapshot>, HistoryUsage, _) = tokio::try_join!(
         request(client, HistoryRequest::Snapshots, timeout),
-        request(client, HistoryRequest::Usage, timeout)
+        request(client, HistoryRequest::Usage, timeout),
+        recent_states(client, timeout)
     )?;
     let date = |time: Timestamp| TimeZone::system().to_datetime(time).date();
     let oldest = Timestamp::from_second(usage.oldest.secs).unwrap_or_default();
     let snapshots =
         snapshots.into_iter().map(|snapshot| snapshot.name).filter(|name| !name.starts_with(INTERNAL_PREFIX));
-    Ok(snapshots.chain(days(date(oldest), date(Timestamp::now()))).collect())
+    Ok(snapshots.chain(days(date(oldest), date(Timestamp::now()))).chain(recent).collect())
+}
+
+/// The names of the latest states, and of the last one before each full hour of the past day.
+async fn recent_states(client: &Client, timeout: &WaitLimit) -> Result<Vec<String>, FsError> {
+    let find = async |when| match request::<Mark>(client, HistoryRequest::Resolve(when), timeout).await {
+        Err(error) if error.is(Refusal::NotFound) => Ok(None),
+        found => found.map(Some),
+    };
+    let at = |secs| When::Time(Time { secs, nanos: 0 });
+    let now_secs = Timestamp::now().as_second();
+    let Some(newest) = find(at(now_secs)).await? else { return Ok(Vec::new()) };
+    let latest = (1..newest.id.0).rev().take(LATEST_STATES as usize - 1).map(|id| When::Mark(MarkId(id)));
+    let hourly = (0..HOURS).map(|back| at((now_secs / HOUR_SECS - back) * HOUR_SECS));
+    let marks = try_join_all(latest.chain(hourly).map(find)).await?.into_iter().flatten().chain([newest]);
+    let is_recent = |mark: &Mark| mark.id == newest.id || mark.until.secs > now_secs - HOURS * HOUR_SECS;
+    Ok(marks.filter(is_recent).filter_map(|mark| state_name(mark.time, &TimeZone::system())).collect())
 }
 
 /// The dates to list, newest first. Omits `oldest`: a date stands for the start of its day, which history lacks.

@@ -48,6 +48,10 @@ impl View {
         self.share.as_ref().map(|share| (share.namespace, share.mark)).or(own)
     }
 
+    pub fn top(&self) -> Option<Ino> {
+        self.share.as_ref().map(|share| Ino::root(share.namespace)).or(self.state.as_ref().map(|state| state.root))
+    }
+
     /// The version to show in the folders of this past tree, if it can have any.
     pub fn when_in_shares(&self) -> Option<&When> {
         self.state.as_ref()?.in_shares.as_ref().filter(|_| self.share.is_none())

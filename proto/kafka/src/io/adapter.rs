@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 /// Even a new client gets outdated leaders from a broker that has just woken.
 const TRIM_RETRY_TIME: Duration = Duration::from_secs(5);
 const TRIM_RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// TCP, TLS, Kafka's handshake and SASL.
+const ROUND_TRIPS_TO_CONNECT: u32 = 8;
 /// A smaller transfer would end about when extra connections are ready.
 pub const MIN_PREPARED_BYTES: u64 = 4 << 20;
 
@@ -94,7 +96,7 @@ impl KafkaLog {
         Ok(log)
     }
 
-    /// A client's log that connects on first use. Only [`Log::prepare_read`] may precede [`KafkaLog::start`].
+    /// A client's log that connects on first use. Only [`Log::prepare_read`] may precede [`KafkaLog::start_as_guest`].
     pub fn unconnected(settings: KafkaSettings) -> Self {
         let cluster = Cluster { is_client: true, ..Cluster::new(settings) };
         let producer = |durable, bulk| Producer::new(&cluster, durable, bulk);
@@ -102,8 +104,13 @@ impl KafkaLog {
         KafkaLog { cluster: Arc::new(cluster), producers, spares: Spares::default(), admin: Mutex::default() }
     }
 
-    /// Tells an unconnected log the kind of broker, and how long a connection takes.
-    pub fn start(&mut self, is_embedded: bool, connect_time: Duration) {
+    /// Tells an unconnected log the kind of broker, and the round trip that the lender of its login has measured.
+    pub fn start_as_guest(&mut self, is_embedded: bool, round_trip: Duration) {
+        self.cluster.view.lent_round_trip.get_or_init(|| round_trip);
+        self.start(is_embedded, round_trip * ROUND_TRIPS_TO_CONNECT);
+    }
+
+    fn start(&mut self, is_embedded: bool, connect_time: Duration) {
         let cluster = Arc::get_mut(&mut self.cluster).expect("the log is not in use yet");
         cluster.embedded = is_embedded;
         if is_embedded {
@@ -228,6 +235,10 @@ impl Log for KafkaLog {
                 _ => Err(cluster.no_topic(topic)),
             }
         })
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        self.cluster.view.round_trip()
     }
 
     fn link_status(&self) -> LinkStatus {

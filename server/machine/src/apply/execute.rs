@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 struct OtherSessions<'a> {
     sessions: &'a Sessions,
     requester: SessionId,
+    lender: Option<SessionId>,
 }
 
 impl Machine {
@@ -60,11 +61,14 @@ impl Machine {
             Command::Barrier => {
                 // A queued barrier ignores newer delegations, or a busy writer would starve it.
                 let has_waited = txn.ctx.at != request.request_at;
-                let held = if has_waited {
+                let mut held = if has_waited {
                     BTreeSet::new()
                 } else {
                     sessions.delegated().of_others(txn.ctx.namespace, txn.ctx.by)
                 };
+                if let Some(lender) = request.lender {
+                    held.retain(|lease| !sessions.keeps_delegation(lender, lease));
+                }
                 if !held.is_empty() {
                     return Err(held);
                 }
@@ -102,17 +106,18 @@ impl Machine {
             return Ok((Err(refusal), Bytes::new()));
         }
         let names_blocked_inode = self.clients.sessions.names_blocked_inode(txn, id, request, op);
+        let flushed = [request.flushed, request.lender];
         let check_delegations = |txn: &Transaction| {
             let mut leases =
                 self.clients.sessions.blocking_delegations(&txn.results, id, request.bypasses_content_delegations());
-            if let Some(holder) = request.flushed {
+            for holder in flushed.into_iter().flatten() {
                 leases.retain(|lease| !self.clients.sessions.keeps_delegation(holder, lease));
             }
             if leases.is_empty() { Ok(()) } else { Err(leases) }
         };
 
         let may_conflict = !skips_recalls && self.clients.sessions.delegated().has_other_holder(txn.ctx.namespace, id);
-        let others = OtherSessions { sessions: &self.clients.sessions, requester: id };
+        let others = OtherSessions { sessions: &self.clients.sessions, requester: id, lender: request.lender };
         let perform = |txn: &mut Transaction| perform_all(txn, request, op, &self.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_blocked_inode => (vec![Err(Refusal::Stale)], Bytes::new()),
@@ -133,7 +138,7 @@ impl Machine {
         };
         if skips_recalls {
             txn.results.grants.clear();
-        } else if (request.bypasses_content_delegations() || request.flushed.is_some()) && may_conflict {
+        } else if (request.bypasses_content_delegations() || flushed != [None, None]) && may_conflict {
             // The request has bypassed other sessions' delegations, and must not get leases that conflict with them.
             txn.results.grants.retain(|lease| !self.clients.sessions.is_delegated_to_other(lease, id));
         }
@@ -209,6 +214,7 @@ impl Machine {
 impl Others for OtherSessions<'_> {
     fn has_delegation(&self, lease: &Lease) -> bool {
         self.sessions.is_delegated_to_other(lease, self.requester)
+            && !self.lender.is_some_and(|lender| self.sessions.keeps_delegation(lender, lease))
     }
 
     fn would_block(&self, leases: &[Lease]) -> bool {

@@ -127,12 +127,24 @@ impl Machine {
         request_at: Position,
         append_time_ms: i64,
     ) -> Result<ClientRequest, Refusal> {
-        let DecodedRequest { command, time: sent, local, then, seen, done_in, acked: _ } = request;
+        let DecodedRequest { command, time: sent, local, then, seen, done_in, lender, acked: _ } = request;
         let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
         let parts = self.split_payload(then, payload, append_time_ms);
         let (payload, then) = parts.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
         let time = self.request_time(sent, append_time_ms);
-        Ok(ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, flushed: None })
+        Ok(ClientRequest {
+            command,
+            payload,
+            sent,
+            time,
+            request_at,
+            local,
+            then,
+            seen,
+            done_in,
+            flushed: None,
+            lender,
+        })
     }
 
     /// Splits a payload between the first change and the rest of its batch. Returns `None` if the batch is too long or

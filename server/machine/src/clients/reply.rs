@@ -94,6 +94,7 @@ impl Clients {
                 let is_free = || {
                     !is_ending
                         && !is_exhausted
+                        && *lease != Lease::history(txn.ctx.namespace)
                         && !self.queue.is_contended(&self.sessions, txn.ctx.now, lease)
                         && self.is_exclusive_to(lease, id)
                         && (freed.contains(lease) || self.sessions.blocking_notifications([lease], id).is_empty())

@@ -31,7 +31,7 @@ impl Clients {
         self.bursts.recall_for(txn, &mut self.sessions, to.session, &request, &leases);
         let is_change = request.is_change();
         let copied = |mut request: ClientRequest| {
-            request.copy_payloads();
+            request.detach();
             request
         };
         let change = (request.is_barrier() || request.is_acquire() || request.op().is_some_and(is_stored_while_queued))
@@ -82,7 +82,7 @@ impl Clients {
             if leases.is_empty() {
                 txn.results.reset_request();
                 self.sessions.invalidate(txn, holder, Vec::new(), BTreeSet::new());
-                request.copy_payloads();
+                request.detach();
                 let flush = self.sessions.live()[&holder].last_notification;
                 let deadline = txn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, request, repeat, dir, holder, flush, deadline, is_overtaken: false };

@@ -7,7 +7,7 @@ use crate::rows::{NamespaceRow, Transaction, namespace_key};
 use crate::sessions::Sessions;
 use crate::tree;
 use proto::NamespaceId;
-use proto::message::{HistoryRequest, HistoryResponse, HistoryStatus, HistoryUsage, Refusal};
+use proto::message::{HistoryRequest, HistoryResponse, HistoryStatus, HistoryUsage, Lease, Refusal};
 use serde::{Deserialize, Serialize};
 
 /// Rows of each kind that one cleanup step handles.
@@ -27,6 +27,10 @@ impl Retention {
         sessions: &Sessions,
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
+        let lease = Lease::history(txn.ctx.namespace);
+        if request.changes_history() && sessions.holders_of(lease).next().is_some() {
+            txn.results.changes.push(lease);
+        }
         match request {
             HistoryRequest::Resolve(when) => {
                 return history::resolve(txn, when).map(HistoryResponse::Mark).ok_or(Refusal::NotFound);
@@ -50,6 +54,7 @@ impl Retention {
                 self.purge_inodes(txn, sessions, inodes, *is_dry_run)?
             }
             HistoryRequest::Usage => {}
+            HistoryRequest::Watch => txn.results.grants.push(lease),
             HistoryRequest::CreateSnapshot { name, mark } => history::create_snapshot(txn, name, *mark)?,
             HistoryRequest::DeleteSnapshot { name } => {
                 history::delete_snapshot(txn, name);

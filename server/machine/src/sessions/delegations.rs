@@ -3,7 +3,7 @@
 //!
 //! * The holder also has the lease, until a recall. No other session has it.
 //! * Other sessions' requests neither read nor change delegated data before it is returned (`queue/waiting.rs`). The
-//!   exceptions are reads after a flush (`queue/flush.rs`) and reads that ask for no recall.
+//!   exceptions are reads after a flush (`queue/flush.rs`), those of the holder's guests, and those that ask for no recall.
 //! * A local or replayed change does not wait for a content delegation, or its session's own delegations could be
 //!   returned meanwhile and other changes overtake it. That is safe: without the lease on the file's attributes, the
 //!   holder of the content completes only locks locally.

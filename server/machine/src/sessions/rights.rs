@@ -223,6 +223,7 @@ fn role_for_command(command: &Command) -> Role {
             | HistoryRequest::Relatives { .. }
             | HistoryRequest::Successors { .. }
             | HistoryRequest::Snapshots
+            | HistoryRequest::Watch
             | HistoryRequest::Usage,
         ) => Role::Reader,
         Command::History(HistoryRequest::Hold { .. }) | Command::Burst(_) => Role::Writer,

@@ -113,6 +113,35 @@ fn delegated_root_in(mut world: World) -> (World, Client, Client, Ino, Ino) {
 }
 
 #[test]
+fn a_guests_read_recalls_nothing_from_its_lender_but_a_change_does() {
+    let (mut world, holder, mut guest, file, _) = delegated_root_in(World::at_version(crate::MACHINE_VERSION));
+    let mut send = |op, lender| {
+        guest.number += 1;
+        let request = Request { lender: Some(lender), ..Request::bare(Acked::default(), world.now(), op) };
+        guest.last = world.sealed_request(&guest, guest.number, &request, &[]);
+        let effects = world.effects(&guest.last.clone());
+        (reply_of(&effects, &guest).expect("answered at once"), recalls(&effects, &holder).len())
+    };
+    let (reply, recalled) = send(lookup(ROOT, "f"), holder.id);
+    assert!(matches!(reply.result, Ok(Outcome::Entry(attr)) if attr.ino == file));
+    assert_eq!((reply.granted, recalled), (Vec::new(), 0));
+
+    let (reply, recalled) = send(create(ROOT, "new", FileKind::File), holder.id);
+    assert_eq!((reply.result, recalled), (Ok(Outcome::Waiting), 1));
+    world.assert_sound();
+}
+
+#[test]
+fn a_guests_read_recalls_the_delegations_of_other_mounts() {
+    let (mut world, holder, mut guest, ..) = delegated_root_in(World::at_version(crate::MACHINE_VERSION));
+    guest.number += 1;
+    let request = Request::bare(Acked::default(), world.now(), lookup(ROOT, "f"));
+    let request = Request { lender: Some(SessionId([7; 16])), ..request };
+    let record = world.sealed_request(&guest, guest.number, &request, &[]);
+    assert_eq!(recalls(&world.effects(&record), &holder).len(), 1);
+}
+
+#[test]
 fn a_path_lookup_recalls_each_directory_on_its_way_unless_it_skips_recalls() {
     let (mut world, holder, mut reader, _, dir) = delegated_root();
     let mut path = proto::message::PathLookup::new(ROOT, vec![name("d"), name("new")], 0, None);
@@ -578,6 +607,7 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
             then: vec![BatchedChange { time, op: inside, payload_bytes: 0 }],
             seen: None,
             done_in: None,
+            lender: None,
         };
         let record = world.sealed_request(&a, a.number, &request, &[]);
         world.effects(&record);

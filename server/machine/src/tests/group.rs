@@ -96,6 +96,7 @@ fn batched_changes_behave_like_separate_requests() {
             then: then.to_vec(),
             seen: None,
             done_in: None,
+            lender: None,
         };
         let record = one.sealed_request(&a, a.number, &request, &payload);
         replies(&one.effects(&record), a.id).remove(0).1

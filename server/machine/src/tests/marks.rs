@@ -267,3 +267,25 @@ fn files_deleted_before_the_upgrade_are_offered_only_if_complete() {
     assert_eq!(user.view(Some(mark), View::Extents { ino: partial, from: 0, limit: 9 }), Err(Refusal::Stale));
     assert_eq!(user.tree(Some(mark)), Err(Refusal::Stale));
 }
+
+#[test]
+fn a_watcher_of_history_is_told_of_snapshots_and_purges_but_not_of_writes() {
+    let mut user = User::new();
+    let mut watcher = user.world.open(2);
+    let mark = user.mark(When::Now);
+    let snapshot = HistoryRequest::CreateSnapshot { name: "s".into(), mark };
+    user.world.send_extended(&mut watcher, Extension::CARRIER, Extension::History(HistoryRequest::Watch));
+    assert_eq!(notifications(&user.world.send(&mut user.client, create(ROOT, "f", FileKind::File)), &watcher), []);
+
+    for change in [snapshot, HistoryRequest::Purge { before: None }] {
+        user.world.send_extended(&mut watcher, Extension::CARRIER, Extension::History(HistoryRequest::Watch));
+        let effects = user.world.send_extended(&mut user.client, Extension::CARRIER, Extension::History(change));
+        let [(number, Notification::Invalidate(leases))] = &notifications(&effects, &watcher)[..] else {
+            panic!("one push: {effects:?}")
+        };
+        assert_eq!(leases, &[Lease::history(NAMESPACE)]);
+        assert!(reply_of(&effects, &user.client).is_none(), "the change returns once the watcher has confirmed");
+        let effects = user.world.send(&mut watcher, Op::Session(SessionOp::Confirm { pushes: vec![*number] }));
+        assert!(reply_of(&effects, &user.client).is_some());
+    }
+}

@@ -320,6 +320,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
         HistoryRequest::Versions { path: vec![name("file")], from: Position::default() },
         HistoryRequest::Snapshots,
         HistoryRequest::Usage,
+        HistoryRequest::Watch,
     ];
     let manage_history = [
         HistoryRequest::CreateSnapshot { name: "s".into(), mark: tree.mark },

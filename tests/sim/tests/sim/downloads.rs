@@ -1,6 +1,7 @@
 //! Downloads from several servers. All times are virtual.
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use kfs_client::{CallError, Client};
 use kfs_sim::{FaultKind, Forwarding, Script, StalledPartitions};
 use kfs_support::random::Random;
@@ -90,9 +91,8 @@ async fn upload(client: &Client, count: usize, bytes: usize) -> Vec<ChunkName> {
 
 async fn download(client: &Client, names: &[ChunkName]) -> Result<Duration, CallError> {
     let started = Instant::now();
-    for download in client.content().download_all(names, Some(0)) {
-        client.content().downloaded(download, &client.patience()).await?;
-    }
+    let patience = client.patience();
+    try_join_all(names.iter().map(|name| client.content().download(name, Some(0), &patience))).await?;
     Ok(started.elapsed())
 }
 

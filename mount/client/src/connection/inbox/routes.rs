@@ -23,13 +23,13 @@ pub type Tap = Arc<dyn Fn(Record) + Send + Sync>;
 pub(super) struct Routes {
     sessions: Mutex<BTreeMap<SessionId, Destination>>,
     taps: Mutex<BTreeMap<SessionId, Tap>>,
-    /// The partitions of `replies` and `bulk` that the home client reads.
-    partitions: watch::Sender<Option<(u32, u32)>>,
+    /// The partition of `replies` that the home client reads. Each download request names its partition of `bulk`.
+    partition: watch::Sender<Option<u32>>,
 }
 
 impl Routes {
     pub fn set_consumed_partitions(&self, link: Option<&Link>) {
-        self.partitions.send_replace(link.map(partitions));
+        self.partition.send_replace(link.map(|link| link.replies_partition));
     }
 
     /// The share session that a record is for.
@@ -39,7 +39,7 @@ impl Routes {
     }
 
     pub fn replies_partition(&self) -> Option<u32> {
-        self.partitions.borrow().map(|(replies, _)| replies)
+        *self.partition.borrow()
     }
 
     pub fn set_tap(&self, session: SessionId, tap: Option<Tap>) {
@@ -71,9 +71,9 @@ impl Route {
     /// Keeps the session's records coming until it is aborted.
     pub async fn receive(self) {
         let (inbox, link) = (Arc::clone(&self.share), Arc::clone(&self.link));
-        let mut reading = self.home.routes.partitions.subscribe();
+        let mut reading = self.home.routes.partition.subscribe();
         let mut demands = self.home.downloader.watch_demand();
-        while *reading.borrow_and_update() == Some(partitions(&link)) {
+        while *reading.borrow_and_update() == Some(link.replies_partition) {
             inbox.downloader.set_demand(Arc::clone(&demands.borrow_and_update()));
             tokio::select! {
                 biased;
@@ -97,8 +97,4 @@ impl Drop for Route {
     fn drop(&mut self) {
         lock(&self.home.routes.sessions).remove(&self.link.session);
     }
-}
-
-fn partitions(link: &Link) -> (u32, u32) {
-    (link.replies_partition, link.bulk_partition)
 }

@@ -139,10 +139,13 @@ impl<'a> Restorer<'a> {
             let _reservation = self.live.reserve(attr.allocated.min(downloaded)).await;
             let copy = self.create(old, dir, name).await?;
             let mut next = (attr.allocated > 0).then_some(0);
+            let content = past.session.file_source();
             while let Some(from) = next {
                 let page = past.extents(path, attr.ino, from).await?;
                 next = page.next;
-                let copied = past.copy_page(page, (&self.live.session, copy.ino), None, &ProgressBar::hidden()).await;
+                let copied = past
+                    .copy_page((page, &content), (&self.live.session, copy.ino), None, &ProgressBar::hidden())
+                    .await;
                 copied.map_err(RemoteError::call(path))?;
             }
             self.copy_attributes(old, &copy, attr.allocated > 0).await?;

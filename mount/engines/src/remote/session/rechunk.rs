@@ -2,7 +2,7 @@
 
 use super::{Session, SessionError};
 use bytes::Bytes;
-use kfs_client::content::SealedPiece;
+use kfs_client::content::{ChunkWriter, SealedPiece};
 use kfs_client::{Request, part};
 use proto::Ino;
 use proto::message::{Op, SessionOp, Source, StoredExtent, Upload};
@@ -25,13 +25,18 @@ impl Session {
     ) -> Result<bool, SessionError> {
         let Some(first) = extents.first() else { return Ok(false) };
         let client = self.client();
-        let plain = super::read_chunk(client, first, inline).await?;
+        let sealed = match inline {
+            Some(sealed) => sealed,
+            None => client.content().download(&first.chunk, Some(0), &client.patience()).await?,
+        };
+        let plain = super::decrypt(client, first, sealed).await?;
         if referenced_prefix(&extents) >= plain.len() {
             return Ok(false);
         }
         for &StoredExtent { offset, len, chunk_from, .. } in &extents {
             let kept = part(&plain, chunk_from, len).ok_or_else(SessionError::wrong_reply)?;
-            let SealedPiece { piece, payload, .. } = client.content().new_piece(offset, kept).await?;
+            let SealedPiece { piece, payload, .. } =
+                ChunkWriter::default().piece(client.content(), offset, kept).await?;
             let (source, of) = (piece.source.clone(), Upload::digest([(first.chunk, chunk_from, len)].into_iter()));
             let merge = Op::Upload(Upload::Merge { ino, piece: Box::new(piece), of });
             let request = Request::new(merge).with_payload(payload);

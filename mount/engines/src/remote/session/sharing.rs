@@ -2,7 +2,7 @@
 
 use super::{Cause, Session, SessionError};
 use bytes::Bytes;
-use kfs_client::content::SealedPiece;
+use kfs_client::content::{ChunkWriter, SealedPiece};
 use kfs_client::{Account, AccountError, Request};
 use proto::message::{AccountRefusal, Op, Refusal, ShareInfo, Upload, UserKey, WriteAt};
 use proto::{Ino, NamespaceId};
@@ -48,7 +48,7 @@ impl Session {
 
     /// Encrypts and writes at most one chunk of a file.
     pub async fn write(&self, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
-        let SealedPiece { piece, payload, .. } = self.0.content().new_piece(offset, plain).await?;
+        let SealedPiece { piece, payload, .. } = ChunkWriter::default().piece(self.0.content(), offset, plain).await?;
         let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
         self.0.requests().call(Request::new(Op::Upload(write)).with_payload(payload), &self.0.patience()).await?;
         Ok(())

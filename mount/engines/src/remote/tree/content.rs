@@ -6,6 +6,7 @@ use crate::remote::{RemoteError, files_in_flight};
 use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
+use kfs_client::content::ReadExtent;
 use proto::Ino;
 use proto::chunk::ValuePurpose;
 use proto::message::{AclKind, Attr, AttrChange, FileKind, Op, StoredExtent, Upload, WriteAt, XattrHow};
@@ -35,10 +36,10 @@ impl Tree {
         mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut next = Some(0);
+        let mut reader = self.session.reader(DOWNLOADS_IN_FLIGHT..=DOWNLOADS_IN_FLIGHT);
         while let Some(from) = next {
             let page = self.extents(path, attr.ino, from).await?;
             next = page.next;
-            let reader = self.session.reader(DOWNLOADS_IN_FLIGHT..=DOWNLOADS_IN_FLIGHT);
             reader.read_page((&page.extents, &page.payload), |all| all, &mut sink).await?;
         }
         Ok(())
@@ -68,7 +69,7 @@ impl Tree {
     /// passes through this client.
     pub(crate) async fn copy_page(
         &self,
-        page: ExtentPage,
+        (page, source): (ExtentPage, &ReadExtent<SessionError>),
         (to, ino): (&Session, Ino),
         budget: Option<&Semaphore>,
         progress: &ProgressBar,
@@ -79,10 +80,8 @@ impl Tree {
             return to.request(Op::Upload(write), None).await.map(drop);
         }
         let window = budget.map_or(COPIES_PER_FILE, |_| files_in_flight());
-        let mut reader = self.session.reader(window..=window);
-        reader.turn_page(&page.extents, page.payload);
         let copy = |extent: StoredExtent| {
-            let read = reader.read(&extent);
+            let read = source(extent.clone(), page.payload.clone(), false);
             async move {
                 let _permit = OptionFuture::from(budget.map(|budget| budget.acquire_many(extent.len))).await;
                 to.write(ino, extent.offset, read.await?).await?;

@@ -65,6 +65,7 @@ impl Uploader {
     /// Returns the size of the version that it has copied.
     async fn copy_extents(&self, Entry { tree, path, attr }: &Entry, ino: Ino, progress: &ProgressBar) -> Result<u64> {
         let (mut from, mut version) = (0, None);
+        let content = tree.session.file_source();
         loop {
             let page = tree.extents(path, attr.ino, from).await?;
             ensure!(
@@ -73,7 +74,7 @@ impl Uploader {
                 shown(path)
             );
             let (size, next) = (page.attr.size, page.next);
-            tree.copy_page(page, (&self.session(), ino), None, progress).await?;
+            tree.copy_page((page, &content), (&self.session(), ino), None, progress).await?;
             let Some(next) = next else { return Ok(size) };
             from = next;
         }

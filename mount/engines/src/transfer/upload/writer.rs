@@ -12,7 +12,7 @@ use anyhow::Result;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use indicatif::ProgressBar;
-use kfs_client::content::{SealedPiece, Started, start};
+use kfs_client::content::{ChunkWriter, SealedPiece, Started, start};
 use kfs_client::reply::Extents;
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
@@ -44,6 +44,7 @@ pub struct Writer<'a> {
     offset: u64,
     /// The remote file's size once everything is written.
     size: u64,
+    chunks: ChunkWriter,
     uploads: VecDeque<JoinHandle<Result<SealedPiece, SessionError>>>,
     pieces: Vec<Piece>,
     /// The inline content of `pieces`.
@@ -75,6 +76,7 @@ impl<'a> Writer<'a> {
             progress,
             offset: 0,
             size: 0,
+            chunks: ChunkWriter::default(),
             uploads: VecDeque::new(),
             pieces: Vec::new(),
             written_at: Instant::now(),
@@ -214,11 +216,12 @@ impl<'a> Writer<'a> {
 
     async fn upload(&mut self, offset: u64, plain: Bytes) -> Result<()> {
         let turn = self.allowance.pace(plain.len());
-        let client = self.requests.client.clone();
-        self.allowance.announce(&client, Topic::Chunks, plain.len());
+        let client = &self.requests.client;
+        self.allowance.announce(client, Topic::Chunks, plain.len());
+        let piece = self.chunks.piece(client.content(), offset, plain);
         self.uploads.push_back(tokio::spawn(async move {
             turn.await;
-            Ok(client.content().new_piece(offset, plain).await?)
+            Ok(piece.await?)
         }));
         while self.uploads.len() >= self.window() {
             self.complete_one().await?;

@@ -6,7 +6,6 @@ use super::HIGH_LATENCY_MS;
 use super::budget::{Budget, FILE_COST_BYTES};
 use super::folders::Folders;
 use super::order::{Cursor, File, OrderDetector, Tree};
-use crate::chunks::{LinkRate, MAX_HEAD_BYTES};
 use foldhash::HashSet;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
@@ -29,21 +28,23 @@ const MAX_REQUESTS: usize = 256;
 /// The requests per Kafka record. A small record arrives sooner, but costs the broker as much as a large one.
 const URGENT_BATCH: usize = 16;
 const BATCH: usize = 64;
-/// Heads bypass the download queue, so a demanded read can wait for all of them. These limits keep that short.
-const HEADS_AHEAD_MS: u64 = 700;
-const MAX_HEADS_AHEAD: u64 = 16;
+/// A link that carries no more than this ahead is *thin*.
+const MAX_THIN_BYTES: u64 = 4 << 20;
 /// After this many misses without a hit, only one in as many makes a new plan.
 const FUTILE_MISSES: u32 = 12;
 /// This many misses in quick succession indicate a program rather than a person.
 const RAPID_MISSES: u32 = 3;
 const MAX_MISS_GAP_MS: u64 = 1000;
 /// The limits on the guesses after one miss. In a larger directory, few would be right until [`Folders`] wants it all.
-const GUESS_ROUND_TRIPS: u64 = 6;
 const MAX_GUESS_BYTES: u64 = 2 << 20;
 const MAX_GUESS_ENTRIES: usize = 256;
+/// After misses in this many subdirectories of one parent, such as `.git/objects`, the guesses cover all of them.
+const SIBLING_MISSES: usize = 3;
+/// Only directories with at most this many entries are guessed as siblings.
+const MAX_SIBLING_ENTRIES: usize = 16;
 
+#[derive(Clone, Copy, Default)]
 pub struct Link {
-    pub rate: LinkRate,
     pub round_trip_ms: u64,
     /// The most bytes to fetch ahead.
     pub max_bytes: u64,
@@ -54,12 +55,15 @@ pub struct Link {
     pub cache_bytes: u64,
 }
 
+#[derive(Default)]
 pub struct Prefetch {
     /// The files whose extent maps are needed.
     pub maps: Vec<Ino>,
     pub maps_per_record: usize,
     /// The files to download, each up to an offset.
     pub content: Vec<(File, u64)>,
+    /// The size of the large files that the program is about to read in.
+    pub expected_bytes: u64,
 }
 
 /// How much of the last large file was read.
@@ -104,7 +108,9 @@ pub struct Planner {
     wants_data: bool,
     /// A large file was passed over, and none has been opened since.
     skips_large: bool,
-    rate: LinkRate,
+    link: Link,
+    /// The directories of the latest misses, each with its parent.
+    missed_dirs: VecDeque<File>,
     opens: u64,
     /// The misses since the last hit, and since the last pause.
     futile_misses: u32,
@@ -157,8 +163,8 @@ impl Planner {
     }
 
     pub fn plan(&mut self, tree: &dyn Tree, file: File, due: Due, link: &Link, now_ms: u64) -> Prefetch {
-        let mut prefetch = Prefetch { maps: Vec::new(), maps_per_record: URGENT_BATCH, content: Vec::new() };
-        self.rate = link.rate;
+        let mut prefetch = Prefetch { maps_per_record: URGENT_BATCH, ..Prefetch::default() };
+        self.link = *link;
         let is_worthwhile = due == Due::Refill || self.count_miss(link, now_ms);
         if is_worthwhile {
             self.follow_order(tree, file, due, link, now_ms, &mut prefetch);
@@ -170,8 +176,9 @@ impl Planner {
         if !self.is_current(file.ino) && self.folders.count_miss(file.dir, now_ms) && is_rapid {
             self.guess_all(tree, file, link, &mut prefetch);
         }
-        if is_worthwhile && is_rapid {
-            self.guess(tree, file, link, &mut prefetch);
+        let dirs = self.neighbourhood(tree, file);
+        if is_worthwhile && is_rapid && !file.is_large() {
+            self.guess(tree, file, dirs, &mut prefetch);
         }
         prefetch
     }
@@ -208,13 +215,10 @@ impl Planner {
 
     /// Plans the content after a file that has been read up to `end`. The rest of that file comes out of the budget.
     pub fn read(&mut self, ino: Ino, end: u64, link: &Link) -> Prefetch {
-        let mut prefetch = Prefetch { maps: Vec::new(), maps_per_record: BATCH, content: Vec::new() };
+        let mut prefetch = Prefetch { maps_per_record: BATCH, ..Prefetch::default() };
         let Some(index) = self.streams.iter().position(|stream| stream.current.ino == ino) else { return prefetch };
-        (self.rate, self.wants_data) = (link.rate, self.streams[index].wants_data);
+        (self.link, self.wants_data) = (*link, self.streams[index].wants_data);
         let (mut left, stream) = (self.budget.share(link.max_bytes, self.streams.len()), &self.streams[index]);
-        if let Some(head) = self.head_bytes().filter(|_| stream.current.is_large()) {
-            left = left.min(link.rate.bytes_in_ms(HEADS_AHEAD_MS)).min(MAX_HEADS_AHEAD * head);
-        }
         let expected = Some(self.wanted_bytes(stream.current)).filter(|wanted| end <= *wanted);
         left = left.saturating_sub(expected.unwrap_or(stream.current.size).saturating_sub(end));
         let mut covered = 0;
@@ -229,14 +233,11 @@ impl Planner {
             let Some(rest) = left.checked_sub(spent + FILE_COST_BYTES) else { break };
             (left, covered) = (rest, covered + 1);
         }
+        if prefetch.content.iter().any(|(file, _)| file.is_large()) {
+            prefetch.expected_bytes = stream.queue.iter().filter(|file| file.is_large()).map(|file| file.size).sum();
+        }
         self.streams[index].refill_at = stream.queue.len() - (covered / 3).min(MAX_REQUESTS / 2);
         prefetch
-    }
-
-    /// The bytes to download of each large file, if that is only part of a chunk.
-    fn head_bytes(&self) -> Option<u64> {
-        let Usage::Prefix(bytes) = self.usage else { return None };
-        (self.rate.is_thin() && bytes <= MAX_HEAD_BYTES).then_some(bytes)
     }
 
     /// The bytes that reading the file will probably download.
@@ -246,16 +247,21 @@ impl Planner {
             _ if !file.is_large() => file.size,
             _ if self.skips_large => 0,
             Usage::Whole => file.size,
-            // A longer prefix is mostly the kernel's read-ahead, which shrinks on a thin link.
-            _ if self.rate.is_thin() => self.head_bytes().unwrap_or(0),
+            // A distant link downloads only the blocks of a prefix.
+            Usage::Prefix(bytes) if self.link.round_trip_ms >= HIGH_LATENCY_MS => bytes,
             Usage::Prefix(bytes) => bytes.next_multiple_of(CHUNK),
+            Usage::Unknown if self.is_thin() => 0,
             Usage::Unknown => CHUNK,
         })
     }
 
     /// On a thin link, a wasted large file delays the program far more than a hit speeds it up.
     fn waste(&mut self, file: File) {
-        self.budget.waste(file.ino, if file.is_large() && self.rate.is_thin() { 16 } else { 2 });
+        self.budget.waste(file.ino, if file.is_large() && self.is_thin() { 16 } else { 2 });
+    }
+
+    fn is_thin(&self) -> bool {
+        self.link.round_trip_ms >= HIGH_LATENCY_MS && self.link.max_bytes <= MAX_THIN_BYTES
     }
 
     /// Returns whether the miss is worth a new plan.
@@ -347,22 +353,41 @@ impl Planner {
         prefetch.maps_per_record = BATCH;
     }
 
-    /// Adds the other small files of the directory. Interpreters and compilers open many of them in no known order, and
-    /// dozens take only as long as one round trip.
-    fn guess(&mut self, tree: &dyn Tree, opened: File, link: &Link, prefetch: &mut Prefetch) {
-        let Some(entries) = tree.entries(opened.dir, MAX_GUESS_ENTRIES).filter(|all| all.len() < MAX_GUESS_ENTRIES)
-        else {
-            return;
-        };
-        let others = entries.iter().filter(|entry| entry.kind == FileKind::File && entry.ino != opened.ino);
+    /// Records a miss. Returns its directory and, if the misses keep moving between siblings, those too. Each comes with
+    /// the number of entries from which it is too large for guesses.
+    fn neighbourhood(&mut self, tree: &dyn Tree, missed: File) -> Vec<(Ino, usize)> {
+        let mut dirs = vec![(missed.dir, MAX_GUESS_ENTRIES)];
+        let Some(dir) = tree.file(missed.dir) else { return dirs };
+        self.missed_dirs.retain(|earlier| earlier.ino != dir.ino);
+        self.missed_dirs.truncate(2 * SIBLING_MISSES);
+        self.missed_dirs.push_front(dir);
+        if self.missed_dirs.iter().filter(|missed| missed.dir == dir.dir).count() >= SIBLING_MISSES {
+            let entries = tree.entries(dir.dir, 2 * MAX_GUESS_ENTRIES).unwrap_or_default();
+            let siblings = entries.iter().filter(|entry| entry.kind == FileKind::Dir && entry.ino != dir.ino);
+            dirs.extend(siblings.map(|entry| (entry.ino, MAX_SIBLING_ENTRIES)));
+        }
+        dirs
+    }
+
+    /// Adds the other small files of these directories. Interpreters, compilers and git open many of them in no known
+    /// order, and dozens take only as long as one round trip.
+    fn guess(&mut self, tree: &dyn Tree, opened: File, dirs: Vec<(Ino, usize)>, prefetch: &mut Prefetch) {
+        let listed = |(dir, limit)| tree.entries(dir, limit).filter(|all: &Vec<_>| all.len() < limit);
+        let entries = dirs.into_iter().filter_map(listed).flatten();
+        let others = entries.filter(|entry| entry.kind == FileKind::File && entry.ino != opened.ino);
         let unread = others.filter(|entry| !tree.is_mapped(entry.ino)).filter_map(|entry| tree.file(entry.ino));
-        let mut left = link.rate.bytes_in_ms(GUESS_ROUND_TRIPS * link.round_trip_ms).min(MAX_GUESS_BYTES);
-        for file in unread.filter(|file| !file.is_large() && !opened.is_large()).take(BATCH) {
+        let mut left = (self.link.max_bytes / 2).min(MAX_GUESS_BYTES);
+        for file in unread.filter(|file| !file.is_large()).take(MAX_REQUESTS.saturating_sub(self.link.requests)) {
             let bytes = self.wanted_bytes(file);
-            if bytes <= left && self.budget.guess(file.ino, bytes) {
-                left -= bytes;
+            if let Some(rest) = left.checked_sub(bytes + FILE_COST_BYTES)
+                && self.budget.guess(file.ino, bytes)
+            {
+                left = rest;
                 prefetch.content.push((file, bytes));
             }
+        }
+        if prefetch.content.len() > BATCH {
+            prefetch.maps_per_record = BATCH;
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use super::order::{File, Tree};
 use super::plan::{Link, Planner, Prefetch};
-use crate::chunks::LinkRate;
 use crate::meta::CachedEntry;
 use kfs_support::random::Random;
 use proto::message::FileKind;
@@ -13,21 +12,10 @@ const MIB: u64 = 1 << 20;
 const PHOTO: u64 = 2 * MIB;
 const SOURCE: u64 = 8 << 10;
 const ROOT: Ino = Ino(0);
-const NEAR: Link = Link {
-    rate: LinkRate { bytes_per_second: None, connections: 1 },
-    round_trip_ms: 0,
-    max_bytes: 20 * MIB,
-    requests: 0,
-    loading_bytes: 0,
-    cache_bytes: 256 * MIB,
-};
+const NEAR: Link =
+    Link { round_trip_ms: 0, max_bytes: 20 * MIB, requests: 0, loading_bytes: 0, cache_bytes: 256 * MIB };
 const FAR: Link = Link { round_trip_ms: 50, ..NEAR };
-const THIN: Link = Link {
-    rate: LinkRate { bytes_per_second: Some(MIB), connections: 1 },
-    round_trip_ms: 50,
-    max_bytes: 2 * MIB,
-    ..NEAR
-};
+const THIN: Link = Link { round_trip_ms: 50, max_bytes: 2 * MIB, ..NEAR };
 
 /// A node of size 0 is a directory. Listing, creation and names each have another order.
 #[derive(Default)]

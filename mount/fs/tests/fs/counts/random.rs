@@ -98,7 +98,7 @@ async fn two_interleaved_streams_download_their_chunks_about_once() {
 }
 
 #[kfs_macros::simulated_test]
-async fn a_lost_partial_download_falls_back_to_the_whole_chunk() {
+async fn a_lost_partial_download_is_requested_again() {
     let file = Large::write(0xff).await;
     let (fs, held) = file.cluster.fs_held_with(Topic::Reads, |config| config.cache_bytes = SIZE as usize / 4).await;
     let handle = fs.files().open(file.ino, false, &wait_limit()).await.expect("opens").handle;
@@ -112,5 +112,30 @@ async fn a_lost_partial_download_falls_back_to_the_whole_chunk() {
         held.send_replace(false);
     };
     let ((kib, _), ()) = tokio::join!(file.read(&reader, scattered(0..1)), release);
-    assert!(kib >= 512.0, "{kib}");
+    assert!((4.0..64.0).contains(&kib), "{kib}");
+}
+
+#[kfs_macros::simulated_test]
+async fn a_file_of_scattered_writes_is_downloaded_about_once_even_beyond_the_cache() {
+    const PAGES: u64 = 4096;
+    let content = kfs_support::random::Random::new(1).bytes((PAGES * PAGE) as usize);
+    let cluster = TestCluster::with_durable_log().await;
+    let fs = cluster.fs().await;
+    let (ino, handle) = make(&fs, "image", CreateHow::default()).await;
+    for count in 1..=PAGES {
+        // An odd factor visits each page once.
+        let offset = count * 1237 % PAGES * PAGE;
+        fs.files().write(handle, offset, &content[offset as usize..][..PAGE as usize], &wait_limit()).await.unwrap();
+        // Small batches travel inside their requests.
+        if count % if count <= PAGES / 2 { 16 } else { 128 } == 0 {
+            fs.files().fsync(handle, &wait_limit()).await.expect("syncs");
+        }
+    }
+    fs.files().release(handle).expect("closes");
+    let file = Large { cluster, ino, content };
+    for cache_bytes in [4 * PAGES * PAGE, PAGES * PAGE / 4] {
+        let offsets = Vec::from_iter((0..PAGES).map(|page| page * PAGE));
+        let (kib, _) = file.read(&file.open(cache_bytes).await, offsets).await;
+        assert!(kib <= 6.0, "{kib} KiB for each page of 4 KiB, with a cache of {cache_bytes} bytes");
+    }
 }

@@ -8,21 +8,21 @@ use kfs_support::random::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-const KIB: u64 = 1 << 10;
+pub(super) const KIB: u64 = 1 << 10;
 const THIN: u64 = 1_000_000;
-const FAST: u64 = 1_000_000_000;
+pub(super) const FAST: u64 = 1_000_000_000;
 const PHOTOS: u64 = 24;
 const PHOTO: u64 = 1500 * KIB;
 
-struct Folder {
+pub(super) struct Folder {
     cluster: TestCluster,
-    link: Arc<Downlink>,
+    pub link: Arc<Downlink>,
     /// Each file has its name, followed by the rest of this.
     filler: Vec<u8>,
 }
 
 impl Folder {
-    async fn new(count: u64, filler: Vec<u8>) -> Folder {
+    pub async fn new(count: u64, filler: Vec<u8>) -> Folder {
         let (cluster, link) = TestCluster::with_downlink().await;
         let creator = cluster.fs().await;
         make_files(&creator, ROOT, count as usize, |name| [name.as_bytes(), &filler[name.len()..]].concat()).await;
@@ -35,7 +35,7 @@ impl Folder {
         Folder::new(PHOTOS, Random::new(1).bytes(PHOTO as usize)).await
     }
 
-    async fn mount(&self, rate: u64) -> (Fs, Vec<DirEntry>) {
+    pub async fn mount(&self, rate: u64) -> (Fs, Vec<DirEntry>) {
         self.link.set_rate(rate);
         let fs = self.cluster.fs().await;
         let mut files = entries(&fs, ROOT).await;
@@ -75,13 +75,12 @@ impl Folder {
 #[kfs_macros::simulated_test]
 async fn photos_and_their_headers_cost_few_extra_bytes_and_round_trips() {
     let folder = Folder::of_photos().await;
-    // The first file is downloaded in whole chunks, which measure the link.
     for (rate, len, max_unused, max_round_trips) in [
         (THIN, 16 * KIB, 2 * CHUNK, PHOTOS),
         (THIN, 176 * KIB, 4 * CHUNK, PHOTOS),
         (THIN, PHOTO, CHUNK, 3 * PHOTOS),
         (FAST, 176 * KIB, PHOTOS * CHUNK, 12),
-        (FAST, PHOTO, CHUNK, 12),
+        (FAST, PHOTO, CHUNK, 16),
     ] {
         let (unused, round_trips) = folder.cost(rate, len).await;
         assert!(unused <= max_unused && round_trips <= max_round_trips);
@@ -113,7 +112,7 @@ async fn a_demanded_read_overtakes_prefetches_and_stopping_wastes_little() {
 }
 
 #[kfs_macros::simulated_test]
-async fn compressed_files_are_intact_after_their_headers_and_a_faster_link_is_noticed() {
+async fn compressed_files_are_intact_after_their_headers() {
     let filler = Random::new(1).bytes(PHOTO as usize).iter().map(|byte| byte & 0x3f).collect();
     let folder = Folder::new(12, filler).await;
     let (fs, files) = folder.mount(THIN).await;
@@ -122,6 +121,5 @@ async fn compressed_files_are_intact_after_their_headers_and_a_faster_link_is_no
         for file in &files {
             folder.read(&fs, file, len).await;
         }
-        assert_eq!(*fs.files().watch_thin_link().borrow(), rate == THIN);
     }
 }

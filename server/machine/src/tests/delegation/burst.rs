@@ -1,7 +1,7 @@
 //! Flushes, time slices and reads without a recall.
 
 use super::*;
-use proto::message::{Burst, Extension};
+use proto::message::{Burst, Envelope, Extension, PathLookup};
 
 impl World {
     fn burst(&mut self, client: &mut Client, step: Burst) -> Vec<Effect> {
@@ -34,6 +34,34 @@ fn a_view_runs_after_its_own_flush_and_gets_no_lease() {
     assert_eq!((entry(reply.result), reply.granted), (entry(created), vec![]));
     assert_eq!(world.delegated_to(&writer), [DIR_ROOT]);
     world.assert_sound();
+}
+
+#[test]
+fn a_guests_deferred_view_has_the_same_outcome_after_a_restart() {
+    let outcome = |is_restarted| {
+        let mut world = World::at_version(crate::MACHINE_VERSION);
+        let [mut lender, mut writer, mut guest, mut creator] =
+            [DELEGABLE, DELEGABLE + 1, 1, 9].map(|id| world.open(id));
+        let dir = world.mkdir(&mut creator, ROOT, "d");
+        world.send(&mut creator, Op::Session(SessionOp::Close));
+        world.send_extended(&mut writer, Op::View(View::Getattr { ino: dir }), Extension::Burst(Burst::Acquire));
+        assert_eq!(world.reply(&mut lender, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
+
+        let path = PathLookup::new(ROOT, vec![name("d"), name("new")], 0, None);
+        let request = Request::bare(Acked::default(), world.now(), Extension::CARRIER);
+        let body = Envelope::new(Request { lender: Some(lender.id), ..request }, Extension::Path(Box::new(path)));
+        guest.number += 1;
+        let Client { namespace, number, id, .. } = guest;
+        let head = Head { kind: Kind::Request, namespace, epoch: world.epoch, sender: id.0, number };
+        let effects = world.effects(&seal(&guest.key, &head, &to_server(), &body, &[]).expect("small").record);
+        assert_eq!((recalls(&effects, &writer), reply_of(&effects, &guest)), (vec![(1, vec![])], None));
+        if is_restarted {
+            world.restart();
+        }
+        let effects = world.send(&mut writer, confirm(1));
+        (reply_of(&effects, &guest).map(|reply| reply.result), recalls(&effects, &lender))
+    };
+    assert_eq!(outcome(true), outcome(false));
 }
 
 #[test]
