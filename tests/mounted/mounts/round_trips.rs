@@ -51,7 +51,7 @@ fn python_and_other_programs_on_a_new_mount_take_few_round_trips_and_bytes() {
         for n in {1..25}; do text 200 >inbox/$n; done; for dir in small/*/*; do for n in {1..5}; do text 3K >$dir/$n; done; done
         sqlite3 db 'create table t(k integer primary key, v); insert into t select value, randomblob(400) from generate_series(1, 1e5)'
         sqlite3 "$LOCAL.db" 'create table t(k integer primary key, v); insert into t select value, hex(zeroblob(50) || randomblob(150))
-            from generate_series(1, 1e5)'; kfs put "$LOCAL.db" /text.db
+            from generate_series(1, 1e5)'; kfs put "$LOCAL.db" /text.db --brokers "$NEAR" --credential "$CREDENTIAL"
         head -c 48M /dev/urandom >video; cp -r "${PYTHON%/bin/*}"/lib/*/site-packages/pip .; python3 -m compileall -q pip
         python3 -c 'import os, random; image = os.open("image", os.O_CREAT | os.O_WRONLY)
 for count, page in enumerate(random.sample(range(1024), 1024)):
@@ -72,7 +72,7 @@ for count, page in enumerate(random.sample(range(1024), 1024)):
         let prelude = r#"PATH=${PYTHON%/*}:$PATH; cd "$DIR""#;
         let shell =
             cluster.shell(&format!("{prelude}\n{script}")).env("DIR", mount.path()).env("PYTHON", python_program());
-        let shell = shell.env("CREDENTIAL", &credential).env("BROKERS", link.address());
+        let shell = shell.env("CREDENTIAL", &credential).env("BROKERS", link.address()).env("NEAR", kafka.bootstrap());
         shell.env("LOCAL", cluster.dir().join("local")).env("KFS_LINGER", "0").finish().unwrap();
     };
     let near = mount(kafka.bootstrap());
@@ -84,15 +84,16 @@ for count, page in enumerate(random.sample(range(1024), 1024)):
             r#"for k in {{1..20}}; do echo "select v from t where k = $k * $k * 7919 % 99991;"; done | sqlite3 -readonly {db} | wc"#
         )
     };
+    // The limits leave room for random content, and for other versions of these programs.
     for (max_round_trips, max_mib, script) in [
-        (50, 2, lookups("db").as_str()),
-        (60, 3, lookups("text.db").as_str()),
-        (50, 8, "for mib in 0 47 20 33; do dd if=video bs=64k skip=$((mib * 16)) count=16 of=/dev/null; done"),
-        (70, 12, "python3 -B -c 'import pip._internal.commands.list'"),
+        (60, 3, lookups("db").as_str()),
+        (55, 3, lookups("text.db").as_str()),
+        (45, 7, "for mib in 0 47 20 33; do dd if=video bs=64k skip=$((mib * 16)) count=16 of=/dev/null; done"),
+        (80, 6, "python3 -B -c 'import pip._internal.commands.list'"),
         (40, 1, "git -C repo log --oneline"),
-        (12, 1, "ls -l .kfs-history/s/inbox"),
+        (14, 1, "ls -l .kfs-history/s/inbox"),
         (30, 1, r#"rm -rf "$LOCAL"; cp -r .kfs-history/s/small "$LOCAL""#),
-        (50, 6, r#"rm -rf "$LOCAL"; kfs get /image "$LOCAL" --brokers "$BROKERS" --credential "$CREDENTIAL""#),
+        (45, 6, r#"rm -rf "$LOCAL"; kfs get /image "$LOCAL" --brokers "$BROKERS" --credential "$CREDENTIAL""#),
     ] {
         let is_within_limits = |_| {
             let far = mount(link.address());

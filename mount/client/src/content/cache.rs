@@ -30,8 +30,11 @@ pub struct ChunkCache {
 
 struct State {
     ready: BytesLru<ChunkName, Vec<Plain>>,
-    loading: HashMap<ChunkName, Vec<(Range<u32>, Arc<OnceCell<Plain>>)>>,
+    loading: HashMap<ChunkName, Vec<(Range<u32>, LoadCell)>>,
 }
+
+/// The first reader fills it, and the others wait.
+type LoadCell = Arc<OnceCell<Plain>>;
 
 /// A span of a chunk's content.
 #[derive(Clone)]
@@ -52,7 +55,7 @@ pub(super) struct Load {
     cache: Arc<ChunkCache>,
     name: ChunkName,
     pub span: Range<u32>,
-    pub cell: Arc<OnceCell<Plain>>,
+    pub cell: LoadCell,
 }
 
 impl ChunkCache {

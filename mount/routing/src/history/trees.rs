@@ -25,9 +25,11 @@ const IDLE_TIME: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Watch(Option<(proto::SessionId, Grant)>);
 
+type Key = (NamespaceId, MarkId);
+
 pub struct Trees {
     volumes: Arc<Volumes>,
-    open: Mutex<BTreeMap<(NamespaceId, MarkId), (Arc<Tree>, Instant)>>,
+    open: Mutex<BTreeMap<Key, (Arc<Tree>, Instant)>>,
 }
 
 #[derive(Default)]
@@ -82,7 +84,7 @@ impl Trees {
         Ok(fs.clone())
     }
 
-    fn entry(self: &Arc<Self>, key: (NamespaceId, MarkId)) -> Result<Arc<Tree>, FsError> {
+    fn entry(self: &Arc<Self>, key: Key) -> Result<Arc<Tree>, FsError> {
         if !lock(&self.open).contains_key(&key) {
             self.close_idle();
         }

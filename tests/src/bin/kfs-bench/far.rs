@@ -69,6 +69,8 @@ impl Sample {
         let (peak, kfs) = (scratch.join("peak"), device.kfs(cluster, args).command);
         time.args(["-f", "%M", "-o"]).arg(&peak).arg(kfs.get_program()).args(kfs.get_args()).current_dir(dir);
         cluster.set_env(&mut time);
+        // A helper would hide the login, and may run on the other side of the link.
+        time.env("KFS_LINGER", "0");
         let sample = Sample::of_command(link, &mut time)?;
         let peak_kib: f64 = std::fs::read_to_string(peak)?.trim().parse().context("read GNU time's output")?;
         Ok(Sample { peak_mib: peak_kib / 1024.0, ..sample })
