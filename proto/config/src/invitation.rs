@@ -23,7 +23,7 @@ const FORMAT: i64 = 1;
 const MAX_BYTES: u64 = 512 << 10;
 const HEADER: &str = "# An invitation to kfs. Keep it private, and run `kfs login FILE`.\n";
 
-const ALLOWED: [&str; 26] = [
+const ALLOWED: [&str; 28] = [
     "security.protocol",
     "ssl.ca.pem",
     "ssl.certificate.pem",
@@ -47,6 +47,8 @@ const ALLOWED: [&str; 26] = [
     "broker.address.family",
     "socket.send.buffer.bytes",
     "socket.receive.buffer.bytes",
+    "socket.timeout.ms",
+    "request.timeout.ms",
     "connections.max.idle.ms",
     "metadata.max.age.ms",
     properties::CONNECTION_LIMIT,
@@ -211,12 +213,22 @@ fn client_settings(server: &KafkaSettings, file: Option<&Path>) -> Result<(Strin
         kafka.insert("sasl.mechanism".to_owned(), mechanism);
     }
     pem::inline(&mut kafka)?;
-    let is_same = |key: &str| kafka.get(key).is_some_and(|name| own.get(key) == Some(name));
-    if is_same("sasl.username") || is_same("sasl.oauthbearer.client.id") || pem::has_same_key(own, &kafka)? {
+    let is_same = |key: &str| login_name(&kafka, key).is_some_and(|name| login_name(own, key) == Some(name));
+    if is_same("sasl.username") || is_same("sasl.oauthbearer.client.id") || pem::has_same_identity(own, &kafka)? {
         return Err(format!(
             "{} has the server's own Kafka login, which can delete the log; ask the Kafka team for a login for clients",
             file.display()
         ));
     }
     Ok((brokers.unwrap_or_else(|| server.brokers.clone()), kafka))
+}
+
+/// The value of `key`. All Event Hubs logins share one user name, and the policy in their password tells them apart.
+fn login_name<'a>(kafka: &'a BTreeMap<String, String>, key: &str) -> Option<&'a str> {
+    let name = kafka.get(key)?.as_str();
+    if name != "$ConnectionString" {
+        return Some(name);
+    }
+    let password = kafka.get("sasl.password")?.as_str();
+    Some(password.split(';').find_map(|field| field.strip_prefix("SharedAccessKeyName=")).unwrap_or(password))
 }

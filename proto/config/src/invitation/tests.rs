@@ -7,7 +7,7 @@ use openssl::hash::MessageDigest;
 use openssl::nid::Nid;
 use openssl::pkcs12::Pkcs12;
 use openssl::pkey::PKey;
-use openssl::x509::X509;
+use openssl::x509::{X509, X509Name};
 use std::fs;
 
 const SCRAM: &str = "'security.protocol' = 'SASL_SSL'\n'ssl.ca.location' = 'both.pem'\n\
@@ -18,9 +18,18 @@ struct Office(tempfile::TempDir);
 
 impl Office {
     fn new() -> Office {
+        Office::with_subject(None)
+    }
+
+    fn with_subject(common_name: Option<&str>) -> Office {
         let group = EcGroup::from_curve_name(Nid::X9_62_PRIME256V1).unwrap();
         let key = PKey::from_ec_key(EcKey::generate(&group).unwrap()).unwrap();
         let mut certificate = X509::builder().unwrap();
+        if let Some(common_name) = common_name {
+            let mut subject = X509Name::builder().unwrap();
+            subject.append_entry_by_nid(Nid::COMMONNAME, common_name).unwrap();
+            certificate.set_subject_name(&subject.build()).unwrap();
+        }
         certificate.set_pubkey(&key).unwrap();
         certificate.set_not_before(&Asn1Time::from_unix(0).unwrap()).unwrap();
         certificate.set_not_after(&Asn1Time::from_unix(1).unwrap()).unwrap();
@@ -75,6 +84,57 @@ fn an_invitation_never_has_the_servers_login() {
     server.properties.insert("security.protocol".into(), "SSL".into());
     let error = Invitation::new(&UserName::new("ann").unwrap(), &server, None).err().unwrap();
     assert!(error.to_string().contains("--client-config"), "{error}");
+}
+
+#[test]
+fn another_key_with_the_servers_subject_is_the_servers_login() {
+    let store = "'ssl.keystore.location' = 'store.p12'\n'ssl.keystore.password' = 'word'";
+    for (of_server, of_clients, is_refused) in
+        [(Some("kfs"), Some("kfs"), true), (Some("kfs"), Some("clients"), false), (None, None, false)]
+    {
+        let server = Office::with_subject(of_server);
+        let both = server.0.path().join("both.pem");
+        let files = format!("'ssl.key.location' = {both:?}\n'ssl.certificate.location' = {both:?}");
+        let error = Office::with_subject(of_clients).invite(&files, store).err();
+        assert_eq!(error.map(|error| error.contains("server's own")), is_refused.then_some(true), "{of_clients:?}");
+    }
+}
+
+#[test]
+fn event_hubs_logins_differ_by_their_policy_and_keep_their_timeouts() {
+    let office = Office::new();
+    let login = |policy: &str, key: &str| {
+        format!(
+            "'security.protocol' = 'SASL_SSL'\n'sasl.mechanism' = 'PLAIN'\n'sasl.username' = '$ConnectionString'\n\
+             'sasl.password' = 'Endpoint=sb://a/;SharedAccessKeyName={policy};SharedAccessKey={key}'\n\
+             'request.timeout.ms' = 60000\n'socket.timeout.ms' = 30000"
+        )
+    };
+    let server = login("server", "primary");
+    assert!(office.invite(&server, &login("server", "secondary")).err().unwrap().contains("server's own"));
+    let text = office.text(&office.invite(&server, &login("clients", "other")).unwrap());
+    let kafka = Invitation::parse(&text).unwrap().kafka;
+    assert_eq!(kafka["request.timeout.ms"], "60000");
+    assert_eq!(kafka["socket.timeout.ms"], "30000");
+}
+
+#[test]
+fn a_directory_of_cas_gives_those_that_openssl_trusts() {
+    let office = Office::new();
+    let dir = office.0.path().join("certs");
+    fs::create_dir(&dir).unwrap();
+    let add = |name: &str| fs::copy(Office::new().0.path().join("both.pem"), dir.join(name)).unwrap();
+    let invite = || office.invite("", "'ssl.ca.location' = 'certs'");
+    add("unlisted.pem");
+    assert!(invite().err().unwrap().contains("no certificate"));
+
+    add("5ad8a5d6.0");
+    add("5ad8a5d6.1");
+    std::os::unix::fs::symlink("5ad8a5d6.0", dir.join("0123abcd.0")).unwrap();
+    std::os::unix::fs::symlink("removed.pem", dir.join("0123abcd.1")).unwrap();
+    let kafka = invite().unwrap().kafka;
+    assert_eq!(kafka["ssl.ca.pem"].matches("BEGIN CERTIFICATE").count(), 2);
+    assert!(!kafka["ssl.ca.pem"].contains("PRIVATE"));
 }
 
 #[test]
