@@ -13,7 +13,9 @@ mod tests;
 pub mod ticket_cache;
 mod value;
 
+use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
+use kfs_base::print::escape_controls;
 use kfs_kafka::settings::properties;
 use kfs_kafka::{CONFIG_READER, KafkaSettings, is_secret};
 use serde::Deserialize;
@@ -145,11 +147,11 @@ pub struct MountConfig {
 /// Something is wrong with the configuration; the text is one line for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration {file}: {reason}")]
+    #[error("cannot read the configuration {}: {}", shown(file), escape_controls(reason))]
     Unreadable { file: PathBuf, reason: String },
-    #[error("{file}:{line}: {what}")]
+    #[error("{}:{line}: {}", shown(file), escape_controls(what))]
     InFile { file: PathBuf, line: usize, what: String },
-    #[error("environment variable {variable}: {what}")]
+    #[error("environment variable {variable}: {}", escape_controls(what))]
     InEnvironment { variable: &'static str, what: String },
     #[error("no {what} is given; {how}")]
     Missing { what: &'static str, how: &'static str },

@@ -237,6 +237,26 @@ fn a_wrong_variable_is_named() {
 }
 
 #[test]
+fn an_error_escapes_control_characters() {
+    let mut home = Home::new();
+    let load = |home: &Home, config| home.load(&Options { config, ..Default::default() }).unwrap_err().to_string();
+    let mut errors = vec![
+        load(&home, Some(home.directory.path().join("absent\x1b[2J"))),
+        load(&home, Some(home.write("wrong\x1b[2J", "user = 1"))),
+        error_text(r#""\u001b[2J" = 1"#),
+        error_text(r#"kafka."\u001b[2J" = 1"#),
+        parse_size("\x1b[2J").unwrap_err(),
+        parse_duration("\x1b[2J").unwrap_err(),
+        check_prefix("\x1b[2J").unwrap_err(),
+    ];
+    home.variables.insert("KFS_BROKERS", "\x1b[2J".into());
+    errors.push(load(&home, None));
+    for error in errors {
+        assert!(error.contains("[2J") && !error.contains(char::is_control), "{error:?}");
+    }
+}
+
+#[test]
 fn sizes_and_durations_are_read_as_written() {
     for (text, bytes) in [("0", 0), ("7", 7), ("4k", 4096), ("1 GiB", 1 << 30), ("2T", 2 << 40)] {
         assert_eq!(parse_size(text), Ok(bytes), "{text}");

@@ -1,10 +1,11 @@
 //! Parses sizes, durations, brokers and names. An error shows the valid form; the caller adds the location.
 
+use kfs_base::escape::shown;
 use std::time::Duration;
 
 /// A size in bytes: `1048576`, `512K`, `64M`, `2G`, `1T` (powers of 1024; `KiB`, `MB` and so on are the same).
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a size; write bytes, or a number with K, M, G or T, like 512M");
+    let wrong = || format!("`{}` is not a size; write bytes, or a number with K, M, G or T, like 512M", shown(text));
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
@@ -22,7 +23,8 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 
 /// A duration: `30` (seconds), `500ms`, `30s`, `2m`, `1h`. At least a millisecond, at most 24 days.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}` is not a duration; write seconds, or a number with ms, s, m or h, like 30s");
+    let wrong =
+        || format!("`{}` is not a duration; write seconds, or a number with ms, s, m or h, like 30s", shown(text));
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);
@@ -37,7 +39,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     // Kafka's clients count in 31 bits of milliseconds.
     match number.checked_mul(unit_ms) {
         Some(ms) if ms >= 1 && ms <= i32::MAX as u64 => Ok(Duration::from_millis(ms)),
-        _ => Err(format!("`{text}` is out of range; a duration is between 1ms and 24 days")),
+        _ => Err(format!("`{}` is out of range; a duration is between 1ms and 24 days", shown(text))),
     }
 }
 
@@ -54,7 +56,9 @@ pub fn check_brokers(text: &str) -> Result<(), String> {
     };
     match text.split(',').find(|broker| !is_broker(broker)) {
         None => Ok(()),
-        Some(broker) => Err(format!("`{broker}` is not a broker; write HOST:PORT[,HOST:PORT...], like kafka1:9092")),
+        Some(broker) => {
+            Err(format!("`{}` is not a broker; write HOST:PORT[,HOST:PORT...], like kafka1:9092", shown(broker)))
+        }
     }
 }
 
@@ -65,7 +69,7 @@ pub fn check_prefix(text: &str) -> Result<(), String> {
     if clean && (1..=200).contains(&text.len()) {
         Ok(())
     } else {
-        Err(format!("`{text}` is not a prefix; it takes 1 to 200 of A-Z a-z 0-9 . _ -"))
+        Err(format!("`{}` is not a prefix; it takes 1 to 200 of A-Z a-z 0-9 . _ -", shown(text)))
     }
 }
 
