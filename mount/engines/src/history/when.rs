@@ -158,8 +158,11 @@ pub fn is_recent(when: &When) -> bool {
     matches!(when, When::Time(time) if Timestamp::now().as_second() - time.secs < RECENT_SECS)
 }
 
-/// Accepts a name only if WHEN would select the snapshot with it.
+/// Accepts a name for a new snapshot only if WHEN would select the snapshot with it.
 pub fn snapshot_name(name: &str) -> Result<String, String> {
+    if matches!(name, "." | "..") {
+        return Err("a snapshot is a directory in .kfs-history, so it cannot be . or ..; choose another name".into());
+    }
     match parse(name, &ZonedDateTime::now()) {
         Ok(When::Snapshot(name)) if !name.contains(PART_SEPARATOR) => Ok(name),
         _ => Err(format!(
@@ -351,5 +354,14 @@ mod tests {
             assert_eq!(parsed(bad), Err(Invalid::Syntax), "{bad}");
         }
         assert!(snapshot_name("2020-12-01").is_err() && snapshot_name("now").is_err());
+    }
+
+    #[test]
+    fn dots_name_no_new_snapshot_but_select_an_existing_one() {
+        for name in [".", ".."] {
+            assert!(snapshot_name(name).is_err());
+            assert_eq!(parsed(name), Ok(When::Snapshot(name.into())));
+        }
+        assert!(snapshot_name("...").is_ok());
     }
 }
