@@ -273,8 +273,9 @@ fn remount(name: &str, dir: &Path, options: &MountOptions, failure_code: u8) -> 
     let unchanged = if done.is_ok() { helper::unchanged(dir, options) } else { Vec::new() };
     if !unchanged.is_empty() {
         kfs_base::errln!(
-            "{name}: a remount does not change {}; for that, unmount and mount again",
-            unchanged.join(", ")
+            "{name}: a remount does not change {}; for that, run `kfs-mount --replace -o OPTIONS {}`",
+            unchanged.join(", "),
+            kfs_base::escape::quoted(dir)
         );
     }
     report_exit(name, done, failure_code)

@@ -93,7 +93,7 @@ fn mount_and_umount_work() {
         if touch "$DIR/new" 2>/dev/null; then exit 1; fi
         mount -o remount,rw "$DIR"
         touch "$DIR/new"
-        kfs-mount -o remount,notify "$DIR" 2>&1 | grep 'does not change notify' >&2
+        kfs-mount -o remount,notify "$DIR" 2>&1 | grep 'does not change notify.*kfs-mount --replace' >&2
         kfs-mount -o remount,ro "$DIR"
         if touch "$DIR/newer" 2>/dev/null; then exit 1; fi
         umount "$DIR"
