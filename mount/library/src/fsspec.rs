@@ -4,7 +4,7 @@ use super::writer::{Intent, Writer};
 use super::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
 use kfs_engines::remote::{Entry, RemoteError, Tree, child, is_connection_failure, names, path_of, umask};
 use kfs_engines::transfer::attributes::remote_mode;
-use proto::message::FileKind;
+use proto::message::{AttrChange, FileKind, Op, Upload};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -82,6 +82,18 @@ impl Kfs {
         self.connection.run(path, async |home| {
             let missing = home.missing_dirs(path).await?;
             self.connection.namespace(&missing.tree).durably(missing.create(path, mode & !umask())).await
+        })
+    }
+
+    /// Sets the access and modification times to now.
+    pub(crate) fn touch(&self, path: &Path) -> Result<()> {
+        let path = path.as_os_str();
+        self.connection.run(path, async |home| {
+            let Entry { tree, attr, .. } = home.open(path).await?;
+            let namespace = self.connection.namespace(&tree);
+            let now = Some(namespace.uploader.client.now());
+            let change = AttrChange { atime: now, mtime: now, ..AttrChange::default() };
+            namespace.durably(tree.call(path, Op::Upload(Upload::Setattr { ino: attr.ino, change }))).await
         })
     }
 }

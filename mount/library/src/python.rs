@@ -22,7 +22,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
-const PROTOCOL: u32 = 5;
+const PROTOCOL: u32 = 6;
 /// Enough for the paths of a million files.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
 /// A process that C code has forked from Python can keep stdin open, so the parent is checked too.

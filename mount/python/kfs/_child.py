@@ -24,7 +24,7 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/library/src/python.rs.
-PROTOCOL = 5
+PROTOCOL = 6
 _PEEK_BYTES = 4096
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30

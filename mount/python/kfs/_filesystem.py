@@ -353,6 +353,19 @@ class KfsFileSystem(AbstractFileSystem):
             rest = [name for name in files if name not in small]
             failures.run_all(lambda name: self.pipe_file(name, files[name], **kwargs), rest)
 
+    def touch(self, path: Path, truncate: bool = True, **kwargs: Any) -> None:
+        """Without `truncate`, an existing file keeps its content and gets the current time."""
+        if truncate:
+            self.pipe_file(path, b"", **kwargs)
+            return
+        self._ensure_current(kwargs.get("at"))
+        try:
+            self._call("touch", path)
+        except FileNotFoundError:
+            # Another writer may create it first.
+            with contextlib.suppress(FileExistsError):
+                self.pipe_file(path, b"", mode="create", **kwargs)
+
     def put_file(
         self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
     ) -> None:

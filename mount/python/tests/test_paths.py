@@ -5,6 +5,7 @@ import os
 import pickle
 import shutil
 import signal
+import time
 
 import fsspec
 import pytest
@@ -58,6 +59,24 @@ def test_errors_are_pythons(fs, top):
     with pytest.raises(ValueError, match="invalid mode"):
         fs.open(file, "rwb")
     assert fs.cat(file) == b"x"
+
+
+def test_touch_sets_the_time_and_can_keep_the_content(dev, fs, top):
+    file = f"{top}/file"
+    fs.pipe(file, b"kept")
+    os.utime(f"{dev.mount}{file}", (1, 1))
+    run("kfs", "flush", dev.mount)
+    with pytest.raises(OSError) as raised:
+        fs.at("now").touch(file, truncate=False)
+    assert raised.value.errno == errno.EROFS
+    assert fs.info(file)["mtime"] == 1
+
+    fs.touch(file, truncate=False)
+    assert fs.info(file)["mtime"] == pytest.approx(time.time(), abs=600)
+    assert fs.cat(file) == b"kept"
+    fs.touch(f"{top}/new/file", truncate=False)
+    fs.touch(file)
+    assert fs.cat(f"{top}/new/file") == fs.cat(file) == b""
 
 
 def test_mv_renames(fs, top):

@@ -74,6 +74,9 @@ enum Request {
         path: RemotePath,
         mode: u32,
     },
+    Touch {
+        path: RemotePath,
+    },
     CopyFile {
         path: RemotePath,
         to: RemotePath,
@@ -201,6 +204,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             })));
         }
         (Request::Mkdir { path, mode }, _) => kfs.create_dir_with(&path.0, mode)?,
+        (Request::Touch { path }, _) => kfs.touch(&path.0)?,
         (Request::CopyFile { path, to }, _) => kfs.copy(path.0, to.0)?,
         (Request::Rename { pairs }, _) => lists.rename(&decode_pairs(pairs))?,
         (Request::Remove { paths, recursive: true }, _) => lists.remove_trees(&decode_paths(paths))?,
