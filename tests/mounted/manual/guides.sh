@@ -263,6 +263,14 @@ check_archive_services() {
     [[ $(stat -c %U:%a /var/{lib,backups}/kfs-server | uniq) = kfs-server:700 ]]
     [[ $(stat -c %G:%a /etc/kfs-server/config.toml) = kfs-server:640 ]]
 
+    mkdir fake
+    for version_and_type in 239:simple 244:oneshot; do
+        printf '#!/bin/sh\necho systemd %s "(build)"\n' "${version_and_type%:*}" >fake/systemctl
+        chmod +x fake/systemctl
+        PATH=$PWD/fake:$PATH sh archive/install --prefix /mnt/system
+        grep -x "Type=${version_and_type#*:}" $units/system/kfs-backup.service
+    done
+
     # An upgrade renews the units, and keeps the settings. So does a removal, which takes the units along.
     echo '# mine' >/etc/kfs-server/config.toml
     echo '# newer' >>archive/systemd/system/kfs-backup.timer
