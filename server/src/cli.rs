@@ -39,7 +39,6 @@ use crate::{NewLog, Server, ServerConfig};
 use accounts::Accounts;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use kfs_base::escape::quoted;
 use kfs_base::print::PrintError;
 use kfs_base::{errln, outln, text};
 use kfs_config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
@@ -58,6 +57,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing_subscriber::prelude::*;
 use zeroize::Zeroizing;
+
+/// The shortest new password that a prompt accepts.
+const MIN_TYPED_PASSWORD_CHARS: usize = 8;
 
 /// The kfs storage server. It serves clients through Apache Kafka.
 #[derive(Parser)]
@@ -308,9 +310,6 @@ struct Password {
     password_file: Option<PathBuf>,
 }
 
-/// Follows a suggested command, where the current one has not read the configuration.
-const BROKERS_HINT: &str = "add --brokers HOST:PORT, unless the configuration file or KFS_BROKERS names them";
-
 /// Where the cluster is, for every command but `init`.
 #[derive(Args)]
 struct Cluster {
@@ -399,14 +398,8 @@ fn run(command: Command) -> anyhow::Result<()> {
 }
 
 fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>) -> anyhow::Result<()> {
-    let identity = data::init_with_objects(data, recovery, layout, objects)?;
-    outln!("initialised {} for the cluster {}", data.display(), identity.cluster_key.id())?;
-    outln!(
-        "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
-        recovery.display()
-    )?;
-    outln!("next: kfs-server run --data {}\n{BROKERS_HINT}", quoted(data))?;
-    Ok(())
+    data::init_with_objects(data, recovery, layout, objects)?;
+    Ok(outln!("initialised {}; move {} offline, because it can decrypt all files", data.display(), recovery.display())?)
 }
 
 /// A command's settings, merged from flags, configuration files and the environment.
@@ -522,13 +515,14 @@ fn users(user: User) -> anyhow::Result<()> {
                 accounts::warn_of_similar_names(&mut admin, [name.as_str()]).await;
                 Ok(())
             })?;
-            outln!("added the user {name}; root mounts show uid {uid} and gid {gid} as the default owner")?;
-            print_credential_path(credential.as_deref())?;
             if quota.is_some() {
-                quota::run(name.as_str(), quota, None, &setting)
+                quota::set(&name, quota, None, &setting)
                     .with_context(|| format!("{name} was added, but may have no quota; set it with `user quota`"))?;
             }
-            invite::print_next_step(&name, invite.as_deref(), &setting.kafka);
+            match invite {
+                Some(file) => outln!("added the user {name}; send the invitation {} privately", file.display())?,
+                None => outln!("added the user {name}")?,
+            }
             Ok(())
         }
         User::Invite(args) => invite::run(&args),
@@ -563,8 +557,7 @@ fn users(user: User) -> anyhow::Result<()> {
                     )
                 })
             })?;
-            outln!("changed the password of {name}; the user's sessions and earlier device credentials are revoked")?;
-            print_credential_path(credential.as_deref())
+            Ok(outln!("changed the password of {name}, and revoked the earlier devices")?)
         }
         User::Remove { name, yes, cluster } => remove::run(&name, yes, &cluster),
         User::Devices { name, args, cluster } => devices::run(&name, &args, &cluster),
@@ -659,13 +652,6 @@ fn remove_if_rejected(done: Result<(), AdminError>, files: &[(&str, &Option<Path
     Err(error)
 }
 
-fn print_credential_path(credential: Option<&Path>) -> anyhow::Result<()> {
-    match credential {
-        Some(file) => Ok(outln!("the device credential is in {}", file.display())?),
-        None => Ok(()),
-    }
-}
-
 fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
     // A random name avoids collisions between a user's devices. The credential file records the name.
     let id: [u8; 4] = proto::seal::random();
@@ -678,7 +664,7 @@ fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
     }
 }
 
-/// A password from a file's first line, or asked for twice on the terminal.
+/// A new password from a file's first line, or asked for twice on the terminal. Only a typed one has a minimum length.
 pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let password = match file {
         Some(file) => {
@@ -689,6 +675,7 @@ pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow
             let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
             let first = ask(&format!("{prompt}: "))
                 .context("cannot ask for the password; give it with --password-file FILE, or - for standard input")?;
+            ensure_long_enough(&first)?;
             ensure!(*first == *ask("Again: ")?, "the two passwords differ");
             Zeroizing::new(first.as_bytes().to_vec())
         }
@@ -699,4 +686,34 @@ pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow
         errln!("{program}: the password {warning}");
     }
     Ok(password)
+}
+
+fn ensure_long_enough(typed: &str) -> anyhow::Result<()> {
+    ensure!(
+        typed.chars().count() >= MIN_TYPED_PASSWORD_CHARS,
+        "the password is too short; choose one of at least {MIN_TYPED_PASSWORD_CHARS} characters"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_typed_password_needs_eight_characters() {
+        for short in ["", "1234567", "äöüäöüä"] {
+            let error = ensure_long_enough(short).expect_err("is too short").to_string();
+            assert!(error.contains("at least 8 characters"), "{error}");
+        }
+        ensure_long_enough("12345678").expect("is long enough");
+    }
+
+    #[test]
+    fn a_password_from_a_file_may_be_short() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), "abc\n").expect("is written");
+        let password = read_password("kfs-server", Some(file.path()), "unused").expect("is accepted");
+        assert_eq!(password.as_slice(), b"abc");
+    }
 }

@@ -137,15 +137,9 @@ pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status,
     }
     let series = Series::open(dest, identity.clone(), keep)?;
     confirm_lower_keep(series.count_retained()?, keep, *yes)?;
-    let prune = |latest: Option<&Path>| -> Result<()> {
-        for path in series.prune(latest)? {
-            errln!("deleted the old backup {path:?}");
-        }
-        Ok(())
-    };
     // Prune first, so that a lower --keep frees a full disk. With --from, that could delete the base backup.
     if base.is_none() {
-        prune(None)?;
+        series.prune(None)?;
     }
     let newest = series.newest_first()?.first().map(open_base).transpose()?;
     let base = match (newest, base) {
@@ -154,7 +148,7 @@ pub(super) fn backup(BackupArgs { dest, from, keep, yes, verify, damaged_status,
     };
     let manifest = write_backup(&series.incomplete(), base, &setting)?;
     let dest = series.publish(&manifest)?;
-    prune(Some(&dest))?;
+    series.prune(Some(&dest))?;
     report(&dest, &manifest, *damaged_status)
 }
 
@@ -185,13 +179,9 @@ fn report(dest: &Path, manifest: &Manifest, status: NonZeroU8) -> Result<()> {
     let (size, time) = (HumanBytes(manifest.bytes()), &manifest.time);
     match manifest.unread_bytes() {
         0 => outln!("backed up and verified {size} as of {time} in {dest:?}")?,
-        unread => outln!(
-            "backed up {size} as of {time} in {dest:?}; read {} of it, and linked {} unread, which --verify reads too",
-            HumanBytes(manifest.bytes() - unread),
-            HumanBytes(unread)
-        )?,
+        unread => outln!("backed up {size} as of {time} in {dest:?}; linked {} of it unread", HumanBytes(unread))?,
     }
-    Ok(outln!("the backup contains the cluster key: keep it private, and run `kfs-server rekey` if it leaks")?)
+    Ok(())
 }
 
 fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Manifest> {
@@ -206,7 +196,6 @@ fn write_backup(dest: &Path, base: Option<Base>, setting: &Setting) -> Result<Ma
         );
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    errln!("`kfs-server status` lists this backup as the server {}", backup.server());
     let progress = Arc::new(Progress::new());
     let result = runtime.block_on(until_signal(disk.guard(backup.run(base, &progress))));
     progress.finish();
@@ -239,14 +228,11 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<()> {
     let (size, time) = result.with_context(|| format!("cannot restore {:?}", args.src))?;
     let Some(data) = &args.data else { return Ok(outln!("the backup of {time} is intact: {size}")?) };
     errln!(
-        "kfs-server: warning: revocations after {time} are undone. Removed or disabled users, revoked devices and old \
-         passwords work again, and shares are no longer transferred or deleted; repeat those changes, transfers first. \
-         Members of shares have no access until each owner runs `kfs share --confirm`. If the cluster key was replaced \
-         since, the old one is back: run `kfs-server rekey`"
+        "kfs-server: warning: revocations after {time} are undone. Repeat later share transfers first, then removals \
+         of users, devices and shares, `user disable`, password changes and any `kfs-server rekey`. Members of shares \
+         have no access until each owner runs `kfs share --confirm`"
     );
-    outln!("restored {size} as of {time} to {data:?}")?;
-    outln!("next: stop the old servers and mounts; then, on empty topics or with a new --prefix:")?;
-    Ok(outln!("  kfs-server run --data {}\n{}", quoted(data), super::BROKERS_HINT)?)
+    Ok(outln!("restored {size} as of {time} to {data:?}")?)
 }
 
 /// Starts the epoch that a restored server needs. Topics that a server has used need the operator's decision.

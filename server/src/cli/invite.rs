@@ -1,9 +1,8 @@
-//! `kfs-server user invite`, and the advice that follows a new user.
+//! `kfs-server user invite`, and the invitation of a new user.
 
 use super::{Cluster, connected};
 use anyhow::{bail, ensure};
-use kfs_base::errln;
-use kfs_base::escape::quoted;
+use kfs_base::{errln, outln};
 use kfs_config::exposes_secret;
 use kfs_config::invitation::Invitation;
 use kfs_kafka::KafkaSettings;
@@ -38,8 +37,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     ensure!(users.iter().any(|user| user.name == name), "there is no user {name}; add one with `user add --invite`");
     let file = args.invite.clone().unwrap_or_else(|| format!("{name}.kfs").into());
     invitation.write(&file)?;
-    print_next_step(&name, Some(&file), &setting.kafka);
-    Ok(())
+    Ok(outln!("wrote the invitation {}; send it to {name} privately", file.display())?)
 }
 
 /// An invitation whose settings Kafka has not refused. The clients' listener may be unreachable from a server.
@@ -60,25 +58,4 @@ pub fn tested(name: &UserName, server: &KafkaSettings, client_config: Option<&Pa
 
 pub fn random_password() -> Zeroizing<Vec<u8>> {
     Zeroizing::new(format!("{:032x}", u128::from_le_bytes(proto::random::random())).into_bytes())
-}
-
-pub fn print_next_step(name: &UserName, invitation: Option<&Path>, kafka: &KafkaSettings) {
-    if let Some(file) = invitation {
-        let copy = quoted(file.file_name().unwrap_or_default());
-        return errln!("send {} to {name} privately; next, on the user's machine: kfs login {copy}", file.display());
-    }
-    errln!("next, on the user's machine: {}", login_command(name, kafka));
-    if kafka.properties.contains_key("security.protocol") {
-        errln!(
-            "that needs Kafka's settings; `kfs-server user invite {name} --client-config FILE` packs them in a file"
-        );
-    }
-}
-
-fn login_command(name: &UserName, kafka: &KafkaSettings) -> String {
-    let address = quoted(format!("{name}@{}", kafka.brokers.replace(' ', "")));
-    match kafka.prefix.as_str() {
-        "kfs" => format!("kfs login {address}"),
-        prefix => format!("kfs login {address} --prefix={prefix}"),
-    }
 }

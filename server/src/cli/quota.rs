@@ -32,20 +32,27 @@ pub fn inodes(text: &str) -> Result<Limit, String> {
 
 pub(super) fn run(name: &str, bytes: Option<Limit>, inodes: Option<Limit>, setting: &Setting) -> anyhow::Result<()> {
     let name = UserName::new(name)?;
+    let (quota, usage) = if bytes.is_some() || inodes.is_some() {
+        set(&name, bytes, inodes, setting)?
+    } else {
+        let (info, usage) = connected(setting, async |mut admin| Ok(admin.usage(&name).await?))?;
+        (info.quota, usage)
+    };
+    Ok(outln!("{name}: {}", format_usage(quota, usage))?)
+}
+
+/// Changes the limits that are given, and keeps the others.
+pub(super) fn set(
+    name: &UserName,
+    bytes: Option<Limit>,
+    inodes: Option<Limit>,
+    setting: &Setting,
+) -> anyhow::Result<(Quota, Usage)> {
     let changed = |quota: Quota| Quota {
         bytes: bytes.map_or(quota.bytes, |limit| limit.0),
         inodes: inodes.map_or(quota.inodes, |limit| limit.0),
     };
-    let is_change = bytes.is_some() || inodes.is_some();
-    let (quota, usage) = connected(setting, async |mut admin| {
-        if is_change {
-            return Ok(admin.user_quota(&name, changed).await?);
-        }
-        let (info, usage) = admin.usage(&name).await?;
-        Ok((info.quota, usage))
-    })?;
-    outln!("{name}: {}", format_usage(quota, usage))?;
-    Ok(())
+    connected(setting, async |mut admin| Ok(admin.user_quota(name, changed).await?))
 }
 
 fn format_usage(quota: Quota, usage: Usage) -> String {

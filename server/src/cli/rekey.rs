@@ -39,19 +39,11 @@ pub(super) fn run(args: &Args) -> Result<()> {
         "a server of this cluster is active; stop all servers first (`kfs-server status` lists them)"
     );
     replace(&setting, Intent::Replace)?;
-    outln!(
-        "replaced the cluster key of {dir}\n\
-         next: kfs-server run --data {dir}\n\
-         then, on every other server: kfs-server rekey --join KEYS; kfs-server bootstrap\n\
-         then make a backup, and have all users change their passwords and log their devices in again, because \
-         earlier backups still hold the old ones",
-        dir = quoted(&setting.data)
-    )?;
     errln!(
-        "kfs-server: warning: all file locks are lost. Earlier backups also let their holders guess new passwords, so \
-         use long random ones"
+        "kfs-server: warning: all file locks are lost. Earlier backups still hold the users' logins, so have everyone \
+         set a long random password and log each device in again"
     );
-    Ok(())
+    Ok(outln!("replaced the cluster key of {}", quoted(&setting.data))?)
 }
 
 pub(super) fn finish_if_interrupted(setting: &Setting) -> Result<()> {
@@ -104,6 +96,5 @@ fn join(setting: &Setting, from: &Path) -> Result<()> {
     let adopted = data::key::adopt(&setting.data, setting.key_file.as_deref(), &Identity::read(from, None)?);
     let dir = quoted(&setting.data);
     let verb = if adopted.with_context(|| format!("cannot take the key in {from:?}"))? { "now" } else { "already" };
-    outln!("{dir} {verb} has the new cluster key")?;
-    Ok(outln!("next: kfs-server bootstrap --data {dir}, and then kfs-server run")?)
+    Ok(outln!("{dir} {verb} has the new cluster key")?)
 }

@@ -1,6 +1,6 @@
 //! The commands that manage servers: `init --join`, `bootstrap`, `status`, `deregister` and `epoch`.
 
-use super::{BROKERS_HINT, Cluster, Setting, connected, connected_by, start, topic_guard};
+use super::{Cluster, Setting, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::services::state_copy::receive::{CopyStats, take};
 use crate::storage::data;
@@ -9,7 +9,7 @@ use crate::storage::disk::shared::{TargetDisk, WouldRunLow, stored_files};
 use crate::storage::s3::Location;
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
-use kfs_base::escape::quoted;
+use indicatif::HumanBytes;
 use kfs_base::outln;
 use kfs_kafka::KafkaLog;
 use kfs_kafka::admin::audit::Issue;
@@ -22,9 +22,7 @@ use std::time::Duration;
 
 pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&Location>) -> anyhow::Result<()> {
     let identity = data::join_with_objects(data, from, key_file, objects)?;
-    outln!("initialised {} as the server {} of {}", data.display(), identity.server, identity.cluster_key.id())?;
-    outln!("next: kfs-server bootstrap --data {}, and then kfs-server run\n{BROKERS_HINT}", quoted(data))?;
-    Ok(())
+    Ok(outln!("initialised {} as the server {}", data.display(), identity.server)?)
 }
 
 /// Without a reply in this time, no server counts as active.
@@ -49,12 +47,7 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     let server = start(&setting, if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly }, MACHINE_VERSION)?;
     server.ready()?;
     server.stop()?;
-    outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?;
-    outln!(
-        "next: kfs-server run --data {}; then run `kfs-server bootstrap` on every other server",
-        quoted(&setting.data)
-    )?;
-    Ok(())
+    Ok(outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?)
 }
 
 #[derive(serde::Serialize)]
@@ -83,7 +76,7 @@ pub fn status(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
 
 pub fn deregister(server: ServerId, cluster: &Cluster) -> anyhow::Result<()> {
     if connected(&cluster.setting()?, async |mut admin| Ok(admin.deregister(server).await?))? {
-        outln!("deregistered {server}: the log is no longer retained for it")?;
+        outln!("deregistered {server}")?;
         return Ok(());
     }
     bail!("no server {server} is registered; see `kfs-server status`");
@@ -95,7 +88,8 @@ pub fn server_id(text: &str) -> Result<ServerId, String> {
 
 pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
     let setting = cluster.setting()?;
-    let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
+    // Read the data directory before connecting, so that local errors are reported at once.
+    Identity::read(&setting.data, setting.key_file.as_deref())?;
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let config = ServerConfig { key_file: setting.key_file.clone(), ..ServerConfig::new(&setting.data) };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -117,20 +111,15 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
         stored_files(&setting.data).iter().try_for_each(std::fs::remove_file)?;
     }
     if shown {
-        kfs_base::errln!("");
+        // Erases the progress line.
+        eprint!("\r\x1b[K");
     }
-    let CopyStats { of, rows, chunks, left_out, bytes, .. } = stats?;
-    outln!(
-        "took a snapshot of the server {of} for {}: {rows} rows, {chunks} chunks, {} MB",
-        identity.server,
-        bytes / 1_000_000
-    )?;
+    let CopyStats { of, left_out, bytes, .. } = stats?;
     if left_out > 0 {
         bail!(
             "{left_out} chunks are missing because the server {of} could not read them; see its log. Keep its data, \
              fix the cause and run `kfs-server bootstrap` again, or run this server without them"
         );
     }
-    outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, quoted(&setting.data))?;
-    Ok(())
+    Ok(outln!("copied {} from the server {of}", HumanBytes(bytes))?)
 }

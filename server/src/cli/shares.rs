@@ -69,14 +69,14 @@ pub(super) fn run(command: Command) -> Result<()> {
                 let (result, path) =
                     (admin.transfer_share(&share, &user, &recovery, &fingerprint).await, path_of(&share));
                 let key = result.with_context(|| format!("cannot transfer {path} to {user}"))?;
-                outln!("{user} now owns {path}; it keeps its path, history and members")?;
-                if !share.is_owner_removed && share.owner != user {
-                    outln!("{} stays as a read-write member", share.owner)?;
-                }
+                let mut line = format!("{user} now owns {path}");
                 if let Some(key) = key {
-                    outln!("its key is {key}; `kfs shares` must print the same for its members")?;
+                    line += &format!(" (key {key})");
                 }
-                Ok(())
+                if !share.is_owner_removed && share.owner != user {
+                    line += &format!("; {} stays as a read-write member", share.owner);
+                }
+                Ok(outln!("{line}")?)
             })
         }
         Command::Delete { share, yes, cluster } => delete(&cluster.setting()?, &share, yes),

@@ -103,8 +103,7 @@ pub fn ensure(kafka: &KafkaSettings) -> anyhow::Result<()> {
         created => created.map_err(|error| with_layout_hint(error, kafka))?,
     };
     if !created.topics.is_empty() {
-        let names: Vec<_> = created.topics.iter().map(|topic| kafka.topic_name(*topic)).collect();
-        tracing::info!("created {} with replication {}", names.join(", "), created.replication);
+        tracing::info!("created {} with replication {}", names(kafka, &created.topics), created.replication);
     }
     if let Some(warning) = created.warning {
         tracing::warn!("{warning}");
@@ -127,11 +126,8 @@ fn print_acls(kafka: &KafkaSettings, role: Role, name: &str, principals: &[Strin
 
 fn create(kafka: &KafkaSettings) -> anyhow::Result<()> {
     let created = create_topics(kafka).map_err(|error| with_layout_hint(error, kafka))?;
-    for &topic in &created.topics {
-        outln!("created {} with {} partitions", kafka.topic_name(topic), kafka.layout().partitions(topic))?;
-    }
-    if created.topics.is_empty() {
-        outln!("nothing to create: all topics exist")?;
+    if !created.topics.is_empty() {
+        outln!("created {}", names(kafka, &created.topics))?;
     }
     if let Some(warning) = created.warning {
         errln!("kfs-server: warning: {warning}");
@@ -142,8 +138,8 @@ fn create(kafka: &KafkaSettings) -> anyhow::Result<()> {
 
 fn grow(kafka: &KafkaSettings, count: u32) -> anyhow::Result<()> {
     grow_reply_topics(kafka, count).map_err(|error| with_layout_hint(error, kafka))?;
-    outln!("{} and {} have {count} partitions each", kafka.topic_name(Topic::Replies), kafka.topic_name(Topic::Bulk))?;
-    Ok(outln!("servers assign them within a minute, provided that all servers are upgraded")?)
+    let [replies, bulk] = [Topic::Replies, Topic::Bulk].map(|topic| kafka.topic_name(topic));
+    Ok(outln!("{replies} and {bulk} have {count} partitions each")?)
 }
 
 fn list(kafka: &KafkaSettings) -> anyhow::Result<()> {
@@ -157,6 +153,10 @@ fn list(kafka: &KafkaSettings) -> anyhow::Result<()> {
         return Ok(());
     }
     bail!("{} topics are missing; create them with `kfs-server topics --create`", missing.len());
+}
+
+fn names(kafka: &KafkaSettings, topics: &[Topic]) -> String {
+    Vec::from_iter(topics.iter().map(|topic| kafka.topic_name(*topic))).join(", ")
 }
 
 fn warn_of_settings(kafka: &KafkaSettings) {

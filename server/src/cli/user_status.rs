@@ -20,14 +20,14 @@ pub(super) fn disable(args: &UserArgs) -> Result<()> {
     let name = UserName::new(&args.name)?;
     connected(&args.cluster.setting()?, async |mut admin| admin.set_disabled(&name, true).await)
         .with_context(|| format!("cannot disable {name}"))?;
-    Ok(outln!("disabled the user {name}; all sessions have ended, and the files, shares and devices are kept")?)
+    Ok(outln!("disabled the user {name}")?)
 }
 
 pub(super) fn enable(args: &UserArgs) -> Result<()> {
     let name = UserName::new(&args.name)?;
     connected(&args.cluster.setting()?, async |mut admin| admin.set_disabled(&name, false).await)
         .with_context(|| format!("cannot enable {name}"))?;
-    Ok(outln!("enabled the user {name}; the password and devices work again")?)
+    Ok(outln!("enabled the user {name}")?)
 }
 
 /// Lists the shares that a password reset has locked `user` out of: their keys are encrypted to the old key pair.
