@@ -35,13 +35,11 @@ missing_user_error_suggests_login() { env -u USER kfs ls --brokers kafka1:9092 2
 
 server_starts_by_the_manual() {
     for heading in 'Set up a server' 'Start it with systemd' 'Add a user'; do manual setup.md "$heading" sh; done >steps
-    sed -i '/user add/s/$/ --credential alice.cred 2>user-add.log/' steps
+    sed -i '/user add/s/$/ --credential alice.cred/' steps
     echo '[kafka]' >clients.toml
     bash -eux steps
     systemctl is-active kfs-server
 }
-
-user_add_prints_the_login_command() { grep 'kfs login alice.kfs' user-add.log; }
 
 fstab_steps_give_the_user_a_private_writable_directory() {
     useradd --uid 1234 alice

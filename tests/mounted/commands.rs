@@ -25,42 +25,83 @@ fn script(cluster: &Cluster, user: &str, dir: &Path, body: &str) {
 }
 
 #[test]
-fn a_dot_path_never_changes_another_file() {
-    let mount = mounted("dot");
-    shared().user_add("dot-other").unwrap();
+fn a_relative_path_is_the_file_that_the_shell_means() {
+    let mount = mounted("relative");
     let body = r#"
-        mkdir project; echo root >notes; echo inner >project/notes; cd project
-        for command in 'rm /notes' mkdir 'mv /notes' 'put notes' 'undelete --user dot' \
-            'restore --user dot --at now' 'history purge --user dot --yes'; do
-            fails 'path /notes .* sees /project/notes' kfs $command ./notes
-        done
-        fails 'sees /project' kfs share . dot-other --user dot
-        fails 'local spelling of the remote path /notes' kfs rm ../notes
-        fails 'sees /project/notes' kfs shell <<<'DELETE ./notes'
-        test "$(kfs get ./notes -)" = root
-        says 'sees /project' kfs du .
-        fails 'write /project' kfs du "$PWD"
-        says online kfs status .
-        kfs snapshot create kept --user dot
-        cd ..
-        fails 'another login' kfs mkdir ./new --user dot-other --password-file - <"$passwords/dot-other.password"
-        kfs rm ./notes; test "$(ls)" = project"#;
-    script(shared(), "dot", mount.path(), body);
+        mkdir -p 'work [1]/sub'; echo root | tee plan old.tmp; cd 'work [1]'; echo mine | tee plan sub/{a,b}.tmp
+        silent() { said=$("$@" 2>&1); test -z "$said"; }
+        test "$(kfs cat plan ../plan sub/../plan /plan | xargs)" = 'mine root mine root'
+        test "$(kfs ls | xargs)" = 'plan sub'
+        diff <(kfs find . -path './sub/*' | sort) <(find . -path './sub/*' | sort)
+        diff <(kfs find sub -newer ../plan -type f) <(find sub -newer ../plan -type f | sort)
+        says ' 3 files .*: \.$' kfs du; says '"path":"sub/a.tmp"' kfs ls --json sub; says 'File: plan' kfs stat plan
+        kfs get plan "$1/got"; grep mine "$1/got"; kfs compare "$1/got" plan
+        silent kfs mkdir made; silent kfs cp plan made/; silent kfs mv made/plan made/copy; silent kfs put "$1/got"
+        test "$(cat made/copy got | xargs)" = 'mine mine'
+        test "$(kfs shell <<<$'pwd\nls made\ncd sub\npwd')" = $'/work [1]\ncopy\n/work [1]/sub'
+        kfs sync "$1/copy" --init made --once; test -e "$1/copy/copy"
+        silent kfs rm plan; silent kfs rm --glob './sub/a.*'; silent kfs find . -name '*.tmp' -delete
+        test "$(cd ..; kfs find . -type f | xargs -d '\n')" = './old.tmp ./plan ./work [1]/got ./work [1]/made/copy'
+
+        echo first >file; kfs snapshot create s; echo second >file
+        kfs restore file; grep first file
+        fails 'choose a version with --at' kfs restore made
+        fails 'no earlier version' kfs restore got
+        fails 'add --at WHEN' kfs restore .kfs-history/s/file
+        silent kfs flush; says online kfs status; test "$(wc -l <<<"$said")" = 1
+        touch .file.swp file~; kfs snapshot create t; rm file .file.swp file~
+        says file kfs ls --deleted; test -z "$(grep 'swp\|~' <<<"$said")"; says file.swp kfs ls -a --deleted"#;
+    script(shared(), "relative", mount.path(), body);
 }
 
 #[test]
-fn a_bare_name_never_changes_another_file() {
-    let mount = mounted("bare");
+fn a_script_that_means_the_root_changes_no_other_file() {
+    let mount = mounted("rooted");
+    shared().user_add("rooted-other").unwrap();
     let body = r#"
-        mkdir old; echo root | tee data other; echo inner | tee old/{data,new}; cd old
-        for command in 'rm -r' 'mv /other' 'put new' 'history purge --user bare --yes'; do
-            fails 'path /data .* sees /old/data' kfs $command data
+        mkdir -p backup old/data data; echo root | tee lock data/file; echo inner | tee old/{new,a.tmp}; cd old
+        for command in 'rm -f lock' 'mv new lock' 'put new backup/' 'mkdir -p backup/today' 'cp new lock' \
+            'rm --glob *.tmp' "get -rT --delete data $1"; do
+            (set -f; fails 'could start here or at the root' kfs $command)
         done
-        fails 'sees /old/data' kfs share data nobody --user bare
-        says 'sees /old/data' kfs get data -; grep -x root <<<"$said"
-        kfs put new new; kfs rm other
-        cd ..; kfs rm data; test "$(echo * old/*)" = 'new old old/data old/new'"#;
-    script(shared(), "bare", mount.path(), body);
+        fails 'could start here' kfs shell <<<'DELETE lock'
+        for command in 'put new' 'put new new' 'get new'; do fails 'onto itself' kfs $command; done
+        fails 'onto itself' kfs shell <<<'UPLOAD new new'
+        fails 'leads out of' kfs rm ../../elsewhere
+        fails 'write /old' kfs du "$PWD"
+        test "$(cd ..; echo */*)" = 'data/file old/a.tmp old/data old/new'
+
+        export KFS_USER=rooted-other KFS_PASSWORD_FILE=$passwords/rooted-other.password
+        kfs put new /lock; grep root ../lock
+        fails 'could start here' kfs mv /lock moved
+        kfs mv new ./moved; test -e moved"#;
+    script(shared(), "rooted", mount.path(), body);
+}
+
+#[test]
+fn with_a_connection_flag_a_change_refuses_what_the_shell_sees() {
+    let mount = mounted("flagged");
+    let body = r#"
+        mkdir project; echo root | tee notes other; echo inner | tee project/{notes,new}; cd project
+        for command in 'rm /notes' 'mv /notes' 'put new' undelete 'restore --at now' 'history purge --yes'; do
+            for path in notes ./notes; do fails 'sees /project/notes' kfs $command --user flagged $path; done
+        done
+        fails 'sees /project' kfs share . nobody --user flagged
+        fails 'sees /project/dir' kfs mkdir ./dir --user flagged
+        test "$(kfs cat notes --user flagged)" = root
+        kfs put new new --user flagged; kfs rm other --user flagged; kfs snapshot create kept --user flagged
+        cd ..; kfs rm ./notes --user flagged; test "$(echo *)" = 'new project'"#;
+    script(shared(), "flagged", mount.path(), body);
+}
+
+#[test]
+fn simultaneous_logins_get_their_own_names() {
+    shared().user_add("racer").unwrap();
+    let body = r#"
+        for machine in {1..6}; do XDG_CONFIG_HOME=$1/$machine kfs login & pids+=($!); done
+        for pid in "${pids[@]}"; do wait $pid; done
+        test "$(grep -rh '^device = ' "$1" | sort -u | wc -l)" = 6"#;
+    script(shared(), "racer", shared().dir(), body);
 }
 
 #[test]
@@ -106,6 +147,20 @@ fn a_renamed_directory_is_not_confused_with_its_successor() {
         (cd "$2/synced"; mv public other; mv hidden public)
         fails 'sync is behind' kfs share ./public nobody"#;
     script(shared(), "renamed-dot", mount.path(), body);
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
+fn a_home_on_kfs_lends_its_login_to_its_owner() {
+    shared().user_add("home-owner").unwrap();
+    let mount = shared().mount_for_all("home-owner", "allow_other,idmap=user,uid=54321,gid=54321").unwrap();
+    let body = r#"
+        export HOME=$PWD; unset XDG_STATE_HOME XDG_CONFIG_HOME XDG_RUNTIME_DIR KFS_USER KFS_PASSWORD_FILE KFS_CONFIG
+        as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
+        head -c 3M /dev/urandom >file; says current as 54321 kfs versions file
+        cd /; as 54321 kfs put - /copy <~/file; as 54321 kfs cat /copy | cmp - ~/file
+        fails 'belongs to root' as 54322 kfs ls /"#;
+    script(shared(), "home-owner", mount.path(), body);
 }
 
 #[test]

@@ -5,7 +5,8 @@ mod login;
 
 use super::connection::with_connection;
 use anyhow::{Context, bail, ensure};
-use kfs_base::outln;
+use kfs_base::escape::quoted;
+use kfs_base::{consent, outln};
 use kfs_client::connect::{Access, Login, SavedLogin, load_config};
 use kfs_client::{AccountError, Client, ConnectError, Secret, try_login, unheld_journals};
 use kfs_config::{Config, Options};
@@ -25,6 +26,9 @@ pub(super) enum Command {
         /// Delete the saved login even if the device cannot be revoked now.
         #[arg(long)]
         force: bool,
+        /// Confirm that a mount from `kfs autostart` loses its login.
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Change your password. Devices stay logged in; mounts that use the old password lose access.
     Passwd {
@@ -46,14 +50,20 @@ pub(super) enum Command {
 pub(super) fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Login(args) => login::run(&args),
-        Command::Logout { access, force } => logout(&access.options(), force),
+        Command::Logout { access, force, yes } => logout(&access.options(), force, yes),
         Command::Passwd { access, new_password_file } => passwd(&access.options(), new_password_file.as_deref()),
         Command::Devices { access, args } => devices(&access.options(), &args),
     }
 }
 
-fn logout(options: &Options, force: bool) -> anyhow::Result<()> {
+fn logout(options: &Options, force: bool, has_yes: bool) -> anyhow::Result<()> {
     let (saved, config) = SavedLogin::find(options)?.context("not logged in")?;
+    for dir in super::autostart::boot_mounts(&saved) {
+        let dir = quoted(dir);
+        let effect = format!("the mount on {dir} uses this login, and would fail now and at boot");
+        let remedy = format!("run `sudo kfs autostart mount {dir} --remove` first, or add --yes");
+        consent::require(has_yes, &effect, &remedy).context("you are still logged in")?;
+    }
     let revoked = Login::from_config(&config).and_then(|login| {
         let device = device_of(&login).context("the saved login has no device")?;
         with_client(login, async |client| {
@@ -98,7 +108,7 @@ fn change_password(login: Login, new: &[u8]) -> anyhow::Result<()> {
     with_client(login, async |client| {
         client.account().change_password(new).await.context("cannot change the password")
     })?;
-    Ok(outln!("changed the password of {user}; devices stay logged in, and `kfs devices` lists them")?)
+    Ok(outln!("changed the password of {user}; devices stay logged in")?)
 }
 
 fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {

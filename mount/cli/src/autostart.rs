@@ -1,7 +1,9 @@
-//! `kfs autostart`: prepares a mount at boot or a sync at login, and prints what it has written.
+//! `kfs autostart`: prepares a mount at boot or a sync at login, or removes one.
 
 mod fstab;
 mod user_unit;
+
+pub(super) use fstab::boot_mounts;
 
 use anyhow::{Context, Result, ensure};
 use std::ffi::OsString;
@@ -14,12 +16,15 @@ pub(super) enum Command {
     Mount {
         /// The mountpoint. It is created if it is missing.
         dir: PathBuf,
-        /// Further mount options, such as cache_dir=/var/cache/kfs.
+        /// Further mount options, such as cache_dir=/var/cache/kfs [default: those of the last run for DIR].
         #[arg(short = 'o', long, value_name = "OPTIONS")]
         options: Option<String>,
         /// Use the saved login of this kfs user [default: the most recent one].
         #[arg(long)]
         user: Option<String>,
+        /// Unmount DIR, and remove its line and its copy of the login.
+        #[arg(long, conflicts_with_all = ["options", "user"])]
+        remove: bool,
     },
     /// Sync DIR now and at every login, through a systemd user unit.
     Sync {
@@ -28,18 +33,18 @@ pub(super) enum Command {
         /// First pair DIR with this remote directory, as `kfs sync --init` does.
         #[arg(long, value_name = "REMOTE")]
         init: Option<OsString>,
+        /// Stop the sync, and remove its unit. The folder stays paired.
+        #[arg(long, conflicts_with = "init")]
+        remove: bool,
     },
 }
 
 pub(super) fn run(command: &Command) -> Result<()> {
     match command {
-        Command::Mount { dir, options, user } => fstab::add(dir, options.as_deref(), user.clone()),
-        Command::Sync { dir, init } => {
-            if let Some(remote) = init {
-                super::sync::pair(dir.clone(), remote.clone())?;
-            }
-            user_unit::add(dir)
-        }
+        Command::Mount { dir, remove: true, .. } => fstab::remove(dir),
+        Command::Mount { dir, options, user, .. } => fstab::add(dir, options.as_deref(), user.clone()),
+        Command::Sync { dir, remove: true, .. } => user_unit::remove(dir),
+        Command::Sync { dir, init, .. } => user_unit::add(dir, init.clone()),
     }
 }
 

@@ -1,23 +1,23 @@
 //! `kfs compare`: the plan of `put --update --delete`, with the output and the exit code of a comparison.
 
-use super::connection::{check_paths, with_uploads};
+use super::connection;
 use super::failure::Differences;
 use super::filter_flags::FilterFlags;
 use super::list::with_path;
 use super::own_files;
 use super::terminal::Terminal;
-use crate::location::spelling::{Intent, explain_missing};
+use crate::location::{Intent, Location};
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
-use kfs_client::connect::{Access, load_config};
+use kfs_client::connect::Access;
 use kfs_engines::job::Step;
 use kfs_engines::job::plan::{self, Action};
 use kfs_engines::report::Failures;
 use kfs_engines::transfer::{Direction, Options, TargetMode, Transfer};
 use std::collections::HashSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
 
@@ -40,13 +40,15 @@ pub(super) struct CompareArgs {
 }
 
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
-    let (config, is_dir) = (load_config(&args.access.options())?, args.local.is_dir());
+    let location = Location::of_files(&args.access, from_ref(&args.remote), Intent::Read)?;
+    let remote = &location.paths()[0].clone();
+    let (config, is_dir) = (location.usable_config()?, args.local.is_dir());
     ensure!(
         is_dir || args.local.is_file() || !args.local.exists(),
         "{} is not a file or directory",
         shown(&args.local)
     );
-    let (own_files, filter) = (own_files::list(Some(&config)), args.filter.read()?);
+    let (own_files, filter) = (own_files::list(config.as_ref()), args.filter.read()?);
     let options = Options {
         recursive: is_dir,
         update: true,
@@ -63,14 +65,12 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     let terminal = Terminal::new(true);
     let failures = Failures::new(&terminal);
     let mut steps = Vec::new();
-    with_uploads(&config, async |home, uploaders| {
-        check_paths(home, from_ref(&args.remote), Intent::Read).await?;
-        home.open(&args.remote).await?;
+    connection::upload(location, async |home, uploaders, _| {
+        home.open(remote).await?;
         let transfer = Transfer::new(Direction::Put, home, uploaders, options, &terminal, &failures);
-        steps = transfer.plan(&local, args.remote.as_ref()).await?;
+        steps = transfer.plan(&local, remote.as_ref()).await?;
         Ok(())
-    })
-    .map_err(|error| explain_missing(error, from_ref(&args.remote)))?;
+    })?;
     let extras = HashSet::<&Path>::from_iter(plan::removals(&steps).into_iter().map(|step| &*step.path));
     let status = |step: &Step| match step.action {
         Action::Create | Action::Delete if filter.picks_files() && (step.has_dir_source() || step.has_dir_target()) => {
@@ -82,7 +82,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
         Action::Merge | Action::Equal | Action::Skip | Action::Spare => None,
     };
     let found = Vec::from_iter(steps.iter().filter_map(|step| Some((&step.path, status(step)?))));
-    let printed = found.iter().try_for_each(|(path, status)| print(args, path, status));
+    let printed = found.iter().try_for_each(|(path, status)| print(args, remote, path, status));
     failures.finish()?;
     if let Err(error @ PrintError::Failed(_)) = printed {
         return Err(error.into());
@@ -91,8 +91,8 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     Ok(())
 }
 
-fn print(args: &CompareArgs, target: &Path, status: &str) -> Result<(), PrintError> {
-    let below = target.strip_prefix(&args.remote).ok().filter(|below| !below.as_os_str().is_empty());
+fn print(args: &CompareArgs, top: &OsStr, target: &Path, status: &str) -> Result<(), PrintError> {
+    let below = target.strip_prefix(top).ok().filter(|below| !below.as_os_str().is_empty());
     let path = below.or(target.file_name().map(Path::new)).unwrap_or(target);
     match args.json {
         true => outln!("{}", with_path(serde_json::json!({ "status": status }), path.as_os_str())),

@@ -1,117 +1,86 @@
 //! Runs a command between login and logout, and handles Ctrl-C.
 
 use super::terminal::Terminal;
-use crate::location::spelling::{self, Intent};
-use crate::location::{Connecting, Location, from_root, log_in_with, looks_local};
+use crate::location::{Connecting, Intent, Location};
 use anyhow::Result;
 use futures_util::FutureExt;
-use kfs_base::escape::shown;
 use kfs_client::LossMark;
-use kfs_client::connect::{Access, load_config};
-use kfs_config::Config;
 use kfs_engines::remote::session::{Cause, SessionError};
-use kfs_engines::remote::{Remote, Tree, check_length};
+use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
 use kfs_sys::signals::Signals;
-use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::ffi::OsString;
 use std::process::ExitCode;
 use std::rc::Rc;
 
 /// Connects, runs `work` with the user's tree and the arguments' remote paths, and disconnects.
-pub fn read(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
-    let work = async |home: &Tree, paths: &[OsString]| {
+pub fn read(location: Location, work: impl AsyncFnOnce(&Remote, &[OsString]) -> Result<()>) -> Result<()> {
+    let work = async |home: &Remote, paths: &[OsString]| {
         home.session.client().read_as_of_loan();
         work(home, paths).await
     };
-    with_location(location, work, async || {})
+    with_cleanup(location, work, async || {})
 }
 
-/// [`read`] for a command that changes or shares its paths.
-pub fn change(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
-    location.warn_if_stopped(&Terminal::default());
-    change_with_cleanup(location, work, async || {})
+/// [`read`] for a command that changes or shares its paths. In a synced folder, it first waits for their sync.
+pub fn change(location: Location, work: impl AsyncFnOnce(&Remote, &[OsString]) -> Result<()>) -> Result<()> {
+    let location = if location.intent().is_change() { location } else { location.changing(Intent::Change)? };
+    upload(location, async |home, _, paths| work(home, paths).await)
 }
 
-/// Like [`change`], but then runs `clean_up`, even after a failure or Ctrl-C. It does not warn of a stopped sync.
-pub fn change_with_cleanup(
+/// Runs a command that may upload. In a synced folder, it first waits for the sync of its paths.
+pub fn upload(
     location: Location,
-    work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
-    clean_up: impl AsyncFnOnce(),
+    work: impl AsyncFnOnce(&Remote, &Uploaders, &[OsString]) -> Result<()>,
 ) -> Result<()> {
-    let work = async |home: &Tree, paths: &[OsString]| {
-        paths.iter().for_each(|path| print_remote_path(path));
-        work(home, paths).await
+    let sync = location.folder_sync();
+    let uploaders = Uploaders::default();
+    let mut clients = Vec::new();
+    let work = async |home: &Remote, paths: &[OsString]| {
+        sync.before_reading(paths, &Terminal::default()).await?;
+        work(home, &uploaders, paths).await
     };
-    with_location(location.writable()?, work, clean_up)
-}
-
-/// Runs a command whose `paths` are always remote, and which transfers no content.
-pub fn with_paths(
-    access: &Access,
-    paths: &[OsString],
-    intent: Intent,
-    work: impl AsyncFnOnce(&Remote) -> Result<()>,
-) -> Result<()> {
-    with_config(&load_config(&access.options())?.for_metadata_only(), paths, intent, work)
-}
-
-/// [`with_paths`] for a command that may transfer content.
-pub fn with_config(
-    config: &Config,
-    paths: &[OsString],
-    intent: Intent,
-    work: impl AsyncFnOnce(&Remote) -> Result<()>,
-) -> Result<()> {
-    paths.iter().try_for_each(|path| check_length(path))?;
-    let work = async |remote: &Remote, _: &Uploaders| {
-        if let Intent::Read = intent {
-            remote.session.client().read_as_of_loan();
+    let clean_up = async || {
+        clients.extend(uploaders.clients());
+        if let kept @ 1.. = uploaders.clean_up().await {
+            let kept = indicatif::BinaryBytes(kept);
+            kfs_base::errln!("kfs: {kept} of incomplete uploads stay on the server; repeat the command to resume");
         }
-        check_paths(remote, paths, intent).await?;
-        work(remote).await
     };
-    with_uploads(config, work).map_err(|error| spelling::explain_missing(error, paths))
-}
-
-/// Checks paths with [`spelling::check`]. Before a change, also prints the remote paths that look like local paths.
-pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
-    spelling::check(home, paths, intent, &Terminal::default()).await?;
-    if matches!(intent, Intent::Change | Intent::Create) && looks_local(".".as_ref()) {
-        paths.iter().filter(|path| Path::new(path).is_relative()).for_each(|path| print_remote_path(path));
-    }
+    with_cleanup(location, work, clean_up)?;
+    anyhow::ensure!(
+        clients.iter().all(|client| client.durability().check(LossMark::LOGIN).is_ok()),
+        "Kafka lost a part of the upload, and its replay failed; repeat the command"
+    );
     Ok(())
 }
 
-fn print_remote_path(path: &OsStr) {
-    kfs_base::errln!("kfs: the remote path is {}", shown(from_root(path)));
-}
-
-fn with_location(
+/// Runs `work`, and then `clean_up`, even after a failure or Ctrl-C.
+pub fn with_cleanup(
     location: Location,
-    work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
+    work: impl AsyncFnOnce(&Remote, &[OsString]) -> Result<()>,
     clean_up: impl AsyncFnOnce(),
 ) -> Result<()> {
     let _mount = location.hold_mount();
-    let Connecting { tree, lost } = location.connect()?;
+    let Connecting { remote, lost } = location.connect()?;
     let lost = lost.map(Rc::new).shared();
-    let work = async |home: &Tree| {
+    let work = async |home: &Remote| {
         let run = async {
-            let paths = location.remote_paths(home, &Terminal::default()).await?;
-            explained(home, work(home, &paths).await).await
+            location.check(home).await?;
+            explained(home, work(home, location.paths()).await).await
         };
         tokio::select! {
             done = run => done,
             error = lost.clone() => Err(SessionError::caused(Cause::Transient, error).into()),
         }
     };
-    let close = async |home: Tree| {
+    let close = async |home: Remote| {
         tokio::select! {
             () = clean_up().then(|()| home.close()) => {}
             _ = lost.clone() => {}
         }
     };
-    with_connection(tree, work, close).map_err(|error| location.explain(error))
+    with_connection(remote, work, close).map_err(|error| location.explain(error))
 }
 
 /// Applies [`Tree::explain_refusal`] to a command's result.
@@ -130,32 +99,6 @@ pub async fn end_if_stuck(mut signals: Signals) {
 
 /// Logs in, runs `work` and logs out, so that other clients need not wait for the session to expire. The first Ctrl-C
 /// cancels `work`; the second skips the logout.
-pub fn with_remote(access: Access, work: impl AsyncFnOnce(&Remote) -> Result<()>) -> Result<()> {
-    with_uploads(&load_config(&access.options())?, async |remote, _| work(remote).await)
-}
-
-/// [`with_remote`] for commands that upload.
-pub fn with_uploads(config: &Config, work: impl AsyncFnOnce(&Remote, &Uploaders) -> Result<()>) -> Result<()> {
-    let (uploaders, mut has_lost_changes) = (Uploaders::default(), false);
-    let close = async |remote: Remote| {
-        let clients = uploaders.clients();
-        if let kept @ 1.. = uploaders.clean_up().await {
-            let kept = indicatif::BinaryBytes(kept);
-            kfs_base::errln!("kfs: {kept} of incomplete uploads stay on the server; repeat the command to resume");
-        }
-        remote.close().await;
-        has_lost_changes = clients.iter().any(|client| client.durability().check(LossMark::LOGIN).is_err());
-    };
-    with_connection(
-        log_in_with(config)?,
-        async |remote: &Remote| explained(remote, work(remote, &uploaders).await).await,
-        close,
-    )?;
-    anyhow::ensure!(!has_lost_changes, "Kafka lost a part of the upload, and its replay failed; repeat the command");
-    Ok(())
-}
-
-/// [`with_remote`] for any kind of connection.
 pub fn with_connection<C>(
     connect: impl Future<Output = Result<C>>,
     work: impl AsyncFnOnce(&C) -> Result<()>,

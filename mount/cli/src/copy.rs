@@ -1,14 +1,14 @@
 //! `kfs cp`.
 
-use super::connection::{check_paths, with_uploads};
+use super::connection;
 use super::read::WithAt;
 use super::terminal::Terminal;
 use super::transfer::looks_like_address;
 use super::transfer_flags::{CopyFlags, Transfer};
-use crate::location::spelling::{Intent, explain_missing};
+use crate::location::{Intent, Location};
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
-use kfs_client::connect::{Access, load_config};
+use kfs_client::connect::Access;
 use kfs_engines::report::Failures;
 use kfs_engines::transfer::{self, Direction, Options};
 use std::ffi::OsString;
@@ -29,17 +29,19 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
     let (sources, to) = args.flags.split(&args.paths, None)?;
     let paths = [sources, &[to.into()]].concat();
     ensure!(paths.iter().all(|path| !path.is_empty()), "a path is empty; name a file or directory");
+    // An ambiguous source is refused too, because the target may publish it.
+    let location = Location::of_files(&args.access, &paths, Intent::Change)?;
     // In scp and rclone, these spellings ask for an upload or a download.
     for path in &paths {
+        let starts = if location.is_local() { &["~"][..] } else { &[".", "..", "~"] };
         ensure!(
-            !looks_like_address(path) && ![".", "..", "~"].iter().any(|start| Path::new(path).starts_with(start)),
+            !looks_like_address(path) && !starts.iter().any(|start| Path::new(path).starts_with(start)),
             "cannot copy with the path {}: cp takes only remote paths; start it with /, or use `kfs get` or `kfs put`",
             shown(path)
         );
     }
-    with_uploads(&load_config(&args.access.options())?, async |home, uploaders| {
-        // An ambiguous source is refused too, because the target may publish it.
-        check_paths(home, &paths, Intent::Change).await?;
+    connection::upload(location, async |home, uploaders, paths| {
+        let (to, sources) = paths.split_last().expect("there is a target");
         let (from, matches) = view.open(home, sources).await?;
         let mut is_before_sharing = false;
         for path in matches.iter().filter(|_| from.is_past() && !from.root.namespace().is_share()) {
@@ -55,5 +57,4 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
         };
         args.flags.run(Transfer::Copy, copy).await
     })
-    .map_err(|error| explain_missing(error, &paths))
 }

@@ -1,13 +1,14 @@
 //! `kfs mkdir` and `kfs mv`.
 
-use super::connection::with_paths;
+use super::connection;
 use super::failure::Usage;
 use super::remove::suggest_glob;
 use super::terminal::Terminal;
-use crate::location::spelling::Intent;
+use crate::location::{Intent, Location};
 use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
+use kfs_config::Config;
 use kfs_engines::arguments::in_order;
 use kfs_engines::moves::{self, Pair};
 use kfs_engines::remote::{Pattern, RemoteError, Tree, umask};
@@ -44,10 +45,11 @@ pub(super) struct MvArgs {
 
 pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
     let terminal = Terminal::default();
-    with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
+    let location = Location::of_files(&args.access, &args.paths, Intent::Create)?;
+    connection::change(location.tuned(Config::for_metadata_only)?, async |remote, paths| {
         let failures = Failures::new(&terminal);
         let mode = 0o777 & !umask();
-        let mut results = pin!(in_order(&args.paths, |path| [*path], |path| remote.mkdir(path, args.parents, mode)));
+        let mut results = pin!(in_order(paths, |path| [*path], |path| remote.mkdir(path, args.parents, mode)));
         while let Some(made) = results.next().await {
             failures.check(made)?;
         }
@@ -57,9 +59,11 @@ pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
 
 pub(super) fn mv(args: &MvArgs) -> Result<()> {
     let (paths, terminal) = ([&args.paths[..], args.target_directory.as_slice()].concat(), Terminal::default());
-    let Some((to, sources @ [_, ..])) = paths.split_last() else { bail!(Usage("the target is missing; name it last")) };
+    let [_, .., to] = &paths[..] else { bail!(Usage("the target is missing; name it last")) };
     ensure!(args.target_directory.is_none() || !to.is_empty(), Usage("the directory of -t is empty; name one"));
-    with_paths(&args.access, &paths, Intent::Change, async |remote| {
+    let location = Location::of_files(&args.access, &paths, Intent::Change)?;
+    connection::change(location.tuned(Config::for_metadata_only)?, async |remote, paths| {
+        let (to, sources) = paths.split_last().expect("there is a target");
         if args.target_directory.is_some() {
             remote.mkdir(to, true, 0o777 & !umask()).await?;
         }

@@ -6,6 +6,7 @@ mod search;
 use super::failure::Usage;
 use super::list::{to_json, with_path};
 use super::terminal::Terminal;
+use crate::location::Spellings;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use delete::Match;
@@ -24,6 +25,8 @@ use std::ffi::{CString, OsStr, OsString};
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
+
+const NO_START: Usage = Usage("-delete needs a remote starting point; for all your files, write /");
 
 #[derive(clap::Args)]
 #[command(after_help = "As in find(1), the tests may start with one dash, and N may be +N for more or -N for less.")]
@@ -53,7 +56,7 @@ pub(super) struct FindArgs {
     mmin: Vec<Number>,
     /// The last modification was after that of this remote file.
     #[arg(long, value_name = "PATH")]
-    newer: Option<OsString>,
+    pub newer: Option<OsString>,
     /// It is an empty file or directory.
     #[arg(long)]
     empty: bool,
@@ -74,7 +77,7 @@ pub(super) struct FindArgs {
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
-    /// Remote starting points or patterns [default: `.`, which is the root].
+    /// Remote starting points or patterns [default: .].
     paths: Vec<OsString>,
 }
 
@@ -109,20 +112,27 @@ impl FindArgs {
         let has_operator = self.paths.iter().any(|path| matches!(path.as_bytes(), b"!" | b"(" | b")" | b","));
         ensure!(!has_operator, Usage("`kfs find` has no operators such as ! and (; filter its output instead"));
         ensure!(self.paths.iter().all(|path| !path.is_empty()), Usage("a path is empty; name a file or directory"));
-        // In find(1), `.` is the working directory, but here it is the whole home.
-        let is_dot = |path: &OsString| Path::new(path).components().all(|part| part == Component::CurDir);
-        ensure!(
-            !self.delete || !self.paths.is_empty() && !self.paths.iter().any(is_dot),
-            Usage("-delete needs a remote starting point; for all your files, write /")
-        );
+        ensure!(!self.delete || !self.paths.is_empty(), NO_START);
         Ok(if self.paths.is_empty() { vec![".".into()] } else { self.paths.clone() })
     }
 
-    pub async fn search(&self, tree: &Tree, paths: &[OsString]) -> Result<()> {
-        let newer = if let Some(path) = &self.newer { Some(tree.open(path).await?.attr.mtime) } else { None };
+    /// In find(1), `.` is the working directory, but as a remote path it is the whole home.
+    pub fn check_starts(&self, remote: &[OsString]) -> Result<()> {
+        ensure!(!self.delete || !remote.iter().any(|path| is_dot(path)), NO_START);
+        Ok(())
+    }
+
+    pub async fn search(
+        &self,
+        tree: &Tree,
+        paths: &[OsString],
+        newer: Option<&OsString>,
+        spellings: &Spellings,
+    ) -> Result<()> {
+        let newer = if let Some(path) = newer { Some(tree.open(path).await?.attr.mtime) } else { None };
         let terminal = Terminal::default();
         let now = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-        let search = Search { args: self, newer, now_nanos: now.into() };
+        let search = Search { args: self, spellings, newer, now_nanos: now.into() };
         let failures = &Failures::new(&terminal);
         let mut roots = Vec::new();
         let mut entries = std::pin::pin!(tree.open_all(paths));
@@ -130,13 +140,19 @@ impl FindArgs {
             roots.extend(failures.check(entry)?.map(|entry| Node::Start(Box::new(entry))));
         }
         let visit = async |node| anyhow::Ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
-        let print = |entry: &Entry| Ok(std::io::stdout().write_all(&self.format(entry)).map_err(PrintError::from)?);
+        let print = |entry: &Entry| {
+            let line = self.format(&spellings.of(&entry.path), &entry.attr);
+            Ok(std::io::stdout().write_all(&line).map_err(PrintError::from)?)
+        };
         let mut matches = Vec::new();
         let emit = |found: Match| {
             if !self.delete {
                 return print(&found.entry);
             }
-            matches.push(found);
+            // As in find(1), the working directory stays.
+            if !is_dot(&spellings.of(&found.entry.path)) {
+                matches.push(found);
+            }
             Ok(())
         };
         walk(roots, &ProgressBar::hidden(), &visit, emit).await?;
@@ -156,7 +172,7 @@ impl FindArgs {
             && self.mmin.iter().all(|number| number.accepts_minutes(age_nanos(attr.mtime, now_nanos)))
     }
 
-    fn format(&self, Entry { path, attr, .. }: &Entry) -> Vec<u8> {
+    fn format(&self, path: &OsStr, attr: &Attr) -> Vec<u8> {
         match self {
             FindArgs { print0: true, .. } => [path.as_bytes(), b"\0"].concat(),
             FindArgs { json: true, .. } => {
@@ -226,6 +242,10 @@ fn parse_kind(letter: &str) -> Result<FileKind> {
 
 fn age_nanos(time: Time, now_nanos: i128) -> i128 {
     now_nanos - i128::from(time.secs) * 1_000_000_000 - i128::from(time.nanos)
+}
+
+fn is_dot(path: &OsStr) -> bool {
+    Path::new(path).components().all(|part| part == Component::CurDir)
 }
 
 fn last_name(path: &OsStr) -> &OsStr {

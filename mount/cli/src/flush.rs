@@ -19,6 +19,7 @@ pub(super) struct FlushArgs {
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = kfs_config::parse_duration)]
     timeout: Duration,
     /// A mount or a synced folder, or a path in one. A folder whose sync is not running is synced once.
+    #[arg(default_value = ".")]
     dir: PathBuf,
 }
 

@@ -21,6 +21,7 @@ kfs dev trial
 kfs login alice.kfs
 kfs login alice@kafka1:9092
 kfs autostart mount /mnt/files
+kfs autostart mount /mnt/files --remove
 kfs autostart sync ~/Documents --init /docs
 kfs doctor --brokers kafka1:9092
 kfs ls -lh /photos
@@ -74,7 +75,8 @@ kfs shell
 kfs versions /docs/report.txt
 kfs diff /docs/report.txt
 kfs diff --at "last friday" /docs
-kfs restore --at "2h ago" /docs/report.txt
+kfs restore /docs/report.txt
+kfs restore --at "2h ago" /docs
 kfs undelete /docs/report.txt
 kfs snapshot create before-cleanup
 kfs snapshot list

@@ -16,8 +16,7 @@ use kfs_engines::history::glob;
 use std::ffi::OsString;
 use std::slice::from_ref;
 
-const PATH_HELP: &str = "A local path in a mount or synced folder, or a remote path. With a connection flag such as \
-                         --user, it is always remote";
+const PATH_HELP: &str = "A local path in a mount or synced folder, or a remote path";
 
 #[derive(clap::Subcommand)]
 pub(super) enum Command {

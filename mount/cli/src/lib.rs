@@ -35,7 +35,7 @@ mod watch;
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
-use connection::with_remote;
+use location::{Intent, Location};
 use read::WithAt;
 use std::ffi::OsString;
 use std::path::Path;
@@ -171,13 +171,13 @@ fn run(args: Vec<OsString>) -> ExitCode {
         Command::Put(args) => transfer::put(&args),
         Command::Get(args) => read::get(args),
         Command::Sync(args) => sync::run(&args),
-        Command::Watch(args) => watch::run(&args),
+        Command::Watch(args) => watch::run(args),
         Command::Rm(args) => remove::run(&args),
         Command::Mkdir(args) => edit::mkdir(&args),
         Command::Mv(args) => edit::mv(&args),
-        Command::Recover(args) => {
-            with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
-        }
+        Command::Recover(args) => Location::of_files(&args.access, &[], Intent::Read).and_then(|location| {
+            connection::with_cleanup(location, async |remote, _| recover::recover(remote, &args).await, async || {})
+        }),
         Command::Shell(args) => shell::run(&args),
     };
     failure::conclude(done, is_comparison)

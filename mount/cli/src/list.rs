@@ -1,6 +1,7 @@
 //! `kfs ls` and `stat`: print metadata as text or JSON.
 
 use super::terminal::Terminal;
+use crate::location::Spellings;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::{StreamExt, stream};
 use indicatif::{BinaryBytes, ProgressBar};
@@ -30,8 +31,7 @@ pub(super) struct LsArgs {
     /// List deleted names that `kfs undelete` can bring back.
     #[arg(long, conflicts_with_all = ["at", "no_glob", "recursive", "by_time", "by_size", "reverse"])]
     pub deleted: bool,
-    /// Remote paths or patterns.
-    /// [default: /; with --at or --deleted in a mount or synced folder, the working directory]
+    /// Remote paths or patterns [default: .].
     pub paths: Vec<OsString>,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Format {
     /// With -l: show sizes with units.
     #[arg(short, long)]
     pub human_readable: bool,
-    /// Also list what an interrupted `kfs share` has left. Other dot files are always listed.
+    /// Also list what an interrupted `kfs share` has left and, with --deleted, editors' swap files.
     #[arg(short, long)]
     pub all: bool,
     /// List subdirectories too. This enters /Shared only if you name it.
@@ -99,9 +99,9 @@ enum Listing {
     Directory(Vec<Row>, Option<(Tree, Ino)>),
 }
 
-pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyhow::Result<()> {
+pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format, spellings: &Spellings) -> anyhow::Result<()> {
     if let ([path], false) = (paths, format.recursive) {
-        return list_one(tree, path, format).await;
+        return list_one(tree, path, format, spellings).await;
     }
     // The output has a heading if it is a directory's.
     let list = async |(path, known): (OsString, Option<(Tree, Ino)>)| {
@@ -140,6 +140,7 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
     let visit = async |node| anyhow::Ok(failures.check(list(node).await)?.unwrap_or(Visited::leaf(None)));
     let mut had_heading: Option<bool> = None;
     let emit = |(dir, rows, authors): (Option<OsString>, Vec<Row>, Authors)| {
+        let dir = dir.map(|dir| spellings.of(&dir));
         if !format.json && had_heading.replace(dir.is_some()).is_some_and(|had| had || dir.is_some()) {
             outln!("")?;
         }
@@ -150,7 +151,8 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format) -> anyho
             Some(dir) if format.json => {
                 format.print(None, join(dir, OsStr::from_bytes(name)).as_bytes(), attr, authors.get(name))
             }
-            _ => format.print(None, name, attr, authors.get(name)),
+            Some(_) => format.print(None, name, attr, authors.get(name)),
+            None => format.print(None, spellings.of(OsStr::from_bytes(name)).as_bytes(), attr, authors.get(name)),
         })
     };
     let roots = if format.has_order() { sorted(tree, paths, format, &failures).await? } else { paths.to_vec() };
@@ -177,13 +179,14 @@ async fn sorted(
     Ok(rows.iter().map(|(path, _)| OsStr::from_bytes(path).to_owned()).chain(virtual_dirs).collect())
 }
 
-async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<()> {
+async fn list_one(tree: &Tree, path: &OsStr, format: Format, spellings: &Spellings) -> anyhow::Result<()> {
     // Listings up to this size are sorted. Larger ones are streamed to bound memory, unless a flag needs all rows.
     const SORTED_ENTRIES: usize = 100_000;
+    let typed = &spellings.of(path);
     let (mut rows, dir) = match open(tree, path).await? {
         Listing::File(tree, attr) => {
             let authors = format.authors(Some(&tree), None, &[(path.as_bytes().to_vec(), attr.clone())]).await?;
-            return format.print(None, path.as_bytes(), &attr, authors.get(path.as_bytes()));
+            return format.print(None, typed.as_bytes(), &attr, authors.get(path.as_bytes()));
         }
         Listing::Directory(rows, dir) => (rows, dir),
     };
@@ -196,7 +199,7 @@ async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<(
             }
             is_streaming |= rows.len() > SORTED_ENTRIES && !format.has_order() && !format.author;
             if is_streaming {
-                rows.drain(..).try_for_each(|(name, attr)| format.print(Some(path), &name, &attr, None))
+                rows.drain(..).try_for_each(|(name, attr)| format.print(Some(typed), &name, &attr, None))
             } else {
                 Ok(())
             }
@@ -206,7 +209,7 @@ async fn list_one(tree: &Tree, path: &OsStr, format: Format) -> anyhow::Result<(
     }
     rows.sort_by(|a, b| format.compare(a, b));
     let authors = format.authors(dir.as_ref().map(|(tree, _)| tree), Some(path), &rows).await?;
-    rows.iter().try_for_each(|(name, attr)| format.print(Some(path), name, attr, authors.get(name)))
+    rows.iter().try_for_each(|(name, attr)| format.print(Some(typed), name, attr, authors.get(name)))
 }
 
 /// Sets aside the symlinks that may be shared folders.
@@ -310,10 +313,10 @@ fn virtual_dir(root: Attr) -> Attr {
 
 /// Prints a listing for the VIEW command of `kfs shell`.
 pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
-    list_one(remote, path, Format { long, ..Format::default() }).await
+    list_one(remote, path, Format { long, ..Format::default() }, &Spellings::default()).await
 }
 
-pub(super) fn stat(Entry { path, attr, .. }: &Entry, args: &StatArgs) -> anyhow::Result<()> {
+pub(super) fn stat(path: &OsStr, attr: &Attr, args: &StatArgs) -> anyhow::Result<()> {
     if args.json {
         return Ok(outln!("{}", with_path(to_json(path.as_bytes(), attr), path))?);
     }

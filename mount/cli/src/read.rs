@@ -6,20 +6,19 @@ use super::history::print_deleted;
 use super::list::{self, LsArgs, StatArgs};
 use super::space::{self, DuArgs};
 use super::terminal::Terminal;
-use super::transfer::{self, GetArgs};
-use crate::location::Location;
-use crate::location::spelling::Intent;
+use super::transfer::{self, Flags, GetArgs};
+use crate::location::{Intent, Location, Spellings, default_path};
 use futures_util::StreamExt;
 use kfs_base::escape::shown;
-use kfs_client::connect::{Access, load_config};
+use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::concatenate;
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
-use kfs_engines::remote::{Entry, Tree};
+use kfs_engines::remote::{Entry, Remote, Tree};
 use kfs_engines::report::Failures;
 use proto::message::FileKind;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::ops::Range;
 
 /// A command's arguments plus `--at` and `--no-glob`.
@@ -67,6 +66,56 @@ impl View {
         let Some(at) = &self.at else { return Ok((home.clone(), paths)) };
         Ok((past::enter(home, &paths, at, &Terminal::default()).await?, paths))
     }
+
+    pub fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> anyhow::Result<Location> {
+        if self.at.is_some() { Location::find(access, paths) } else { Location::of_files(access, paths, intent) }
+    }
+
+    pub fn locate_download(
+        &self,
+        access: &Access,
+        flags: &Flags,
+        sources: &[OsString],
+        to: &OsStr,
+    ) -> anyhow::Result<Location> {
+        let location = self.locate(access, sources, if flags.copy.delete { Intent::Mirror } else { Intent::Read })?;
+        for (source, remote) in location.moved().filter(|_| self.at.is_none()) {
+            flags.refuse_same_file(source, to.as_ref(), remote)?;
+        }
+        Ok(location)
+    }
+
+    /// Runs `work` on the tree as it is now or at WHEN, with the remote paths that the arguments match.
+    fn read_metadata(
+        &self,
+        access: &Access,
+        paths: &[OsString],
+        work: impl AsyncFnOnce(&Tree, &[OsString], &Spellings) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let paths = if paths.is_empty() { &[default_path(access)] } else { paths };
+        let location = self.locate(access, paths, Intent::Read)?.tuned(Config::for_metadata_only)?;
+        let spellings = location.spellings();
+        connection::read(location, async |home, paths| {
+            let (tree, paths) = self.open(home, paths).await?;
+            work(&tree, &paths, &spellings).await
+        })
+    }
+
+    /// In a synced folder, the current content is read once sync has sent it.
+    fn read_content(
+        &self,
+        location: Location,
+        work: impl AsyncFnOnce(&Tree, &[OsString]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let sync = location.folder_sync();
+        connection::read(location, async |home, paths| {
+            if self.at.is_none() {
+                sync.before_reading(paths, &Terminal::default()).await?;
+            }
+            let (tree, paths) = self.open(home, paths).await?;
+            work(&tree, &paths).await
+        })
+    }
 }
 
 impl CatArgs {
@@ -80,39 +129,47 @@ impl CatArgs {
 pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
     if args.deleted {
         anyhow::ensure!(args.paths.len() <= 1, "--deleted takes one directory, or one pattern in quotes");
-        return connection::read(locate(&args.access, &args.paths)?, async |home, paths| {
-            print_deleted(home, &paths[0], &args).await
-        });
+        let location = Location::find_or_default(&args.access, args.paths.first().cloned())?;
+        return connection::read(location, async |home, paths| print_deleted(home, &paths[0], &args).await);
     }
-    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
-        list::ls(tree, paths, args.format).await
+    view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
+        list::ls(tree, paths, args.format, spellings).await
     })
 }
 
 pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()> {
-    let paths = &args.paths()?;
-    if args.delete {
-        return connection::with_paths(&args.access, paths, Intent::Change, async |home| {
-            args.search(home, &view.open(home, paths).await?.1).await
-        });
-    }
-    read(&args.access, paths, view, Reads::Metadata, async |tree, paths, _| args.search(tree, paths).await)
+    let starts = args.paths()?;
+    let intent = if args.delete { Intent::Change } else { Intent::Read };
+    let location = view.locate(&args.access, &[&starts[..], args.newer.as_slice()].concat(), intent)?;
+    args.check_starts(&location.paths()[..starts.len()])?;
+    let spellings = location.spellings();
+    let work = async |home: &Remote, paths: &[OsString]| {
+        let (starts, newer) = paths.split_at(starts.len());
+        let (tree, starts) = view.open(home, starts).await?;
+        args.search(&tree, &starts, newer.first(), &spellings).await
+    };
+    let location = location.tuned(Config::for_metadata_only)?;
+    if args.delete { connection::change(location, work) } else { connection::read(location, work) }
 }
 
 pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| {
+    view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
         let terminal = Terminal::default();
         let failures = Failures::new(&terminal);
         let mut entries = std::pin::pin!(tree.open_all(paths));
         while let Some(entry) = entries.next().await {
-            failures.check(entry)?.map_or(Ok(()), |entry| list::stat(&entry, &args))?;
+            if let Some(entry) = failures.check(entry)? {
+                list::stat(&spellings.of(&entry.path), &entry.attr, &args)?;
+            }
         }
         failures.finish()
     })
 }
 
 pub(super) fn du(WithAt { args, view }: WithAt<DuArgs>) -> anyhow::Result<()> {
-    read(&args.access, &args.paths, view, Reads::Metadata, async |tree, paths, _| space::du(tree, paths, &args).await)
+    view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
+        space::du(tree, paths, &args, spellings).await
+    })
 }
 
 pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> {
@@ -120,7 +177,7 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
         FileKind::File => Ok(args.range(entry.attr.size)),
         kind => anyhow::bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
     };
-    read(&args.access, &args.paths, view, Reads::Files, async |tree, paths, _| {
+    view.read_content(view.locate(&args.access, &args.paths, Intent::Read)?, async |tree, paths| {
         let terminal = Terminal::default();
         let failures = Failures::new(&terminal);
         concatenate::run(tree, paths, select, std::io::stdout().lock(), &failures).await?;
@@ -129,46 +186,10 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
 }
 
 pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {
-    let ((sources, to), reads) =
-        (args.split()?, if args.flags.copy.is_recursive() { Reads::Trees } else { Reads::Files });
-    read(&args.access, sources, view, reads, async |tree, paths, config| {
-        transfer::download(tree, &args.flags, paths, to, config).await
+    let (sources, to) = args.split()?;
+    let location = view.locate_download(&args.access, &args.flags, sources, to)?;
+    let config = location.usable_config()?;
+    view.read_content(location, async |tree, paths| {
+        transfer::download(tree, &args.flags, paths, to, config.as_ref()).await
     })
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reads {
-    Metadata,
-    Files,
-    /// Needs the configuration, which names the files that a download must skip.
-    Trees,
-}
-
-/// Runs `work` on the tree as it is now or at WHEN, with the remote paths that the arguments match.
-fn read(
-    access: &Access,
-    paths: &[OsString],
-    view: View,
-    reads: Reads,
-    work: impl AsyncFnOnce(&Tree, &[OsString], Option<&Config>) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    if view.at.is_none() {
-        let config = load_config(&access.options())?;
-        let config = if reads == Reads::Metadata { config.for_metadata_only() } else { config };
-        return connection::with_config(&config, paths, Intent::Read, async |home| {
-            let paths = if paths.is_empty() { vec!["/".into()] } else { view.open(home, paths).await?.1 };
-            work(home, &paths, Some(&config)).await
-        });
-    }
-    let location = locate(access, paths)?;
-    // Ignore a configuration error here: a mount's login needs no configuration, and any other login reports the error.
-    let config = (reads == Reads::Trees).then(|| location.config().ok().cloned()).flatten();
-    connection::read(location, async |home, paths| {
-        let (tree, paths) = view.open(home, paths).await?;
-        work(&tree, &paths, config.as_ref()).await
-    })
-}
-
-fn locate(access: &Access, paths: &[OsString]) -> anyhow::Result<Location> {
-    if paths.is_empty() { Location::find_or_default(access, None) } else { Location::find(access, paths) }
 }

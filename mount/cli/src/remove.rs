@@ -1,14 +1,15 @@
 //! `kfs rm`.
 
-use super::connection::with_paths;
+use super::connection;
 use super::failure::Usage;
 use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
-use crate::location::spelling::{Intent, explain_missing};
+use crate::location::{Intent, Location, explain_missing};
 use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_client::connect::Access;
+use kfs_config::Config;
 use kfs_engines::job::{Change, Extra, Fate, Removal, Settings, Top};
 use kfs_engines::remote::{Advised, Pattern, RemoteError, Tree, VISITS_IN_FLIGHT};
 use kfs_engines::report::{Failures, Reporter};
@@ -53,10 +54,11 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
         !filter.exclude.iter().any(|pattern| pattern.is_empty()),
         Usage("a pattern of --exclude is empty and would keep nothing; name what to keep, or omit the flag")
     );
-    with_paths(&args.access, &args.paths, Intent::Change, async |home| {
+    let location = Location::of_files(&args.access, &args.paths, Intent::Change)?;
+    connection::change(location.tuned(Config::for_metadata_only)?, async |home, paths| {
         let terminal = &Terminal::new(!args.recursive);
         let (failures, has_removed) = (Failures::new(terminal), Cell::new(false));
-        let paths = if args.glob { home.expand(&args.paths).await? } else { args.paths.clone() };
+        let paths = if args.glob { home.expand(paths).await? } else { paths.to_vec() };
         let count = if args.glob { usize::MAX } else { paths.len() };
         let root = |origin: usize, is_dir| Root::remote(paths[origin].as_ref(), is_dir, count);
         let roots = Vec::from_iter((0..paths.len()).map(|origin| [root(origin, false), root(origin, true)]));

@@ -13,9 +13,9 @@ use kfs_engines::remote::place::{path_of, share_path};
 use kfs_engines::remote::{Tree, pipeline};
 use kfs_engines::shares::members::{self, Grant};
 use kfs_engines::shares::{Resets, folder, is_own};
+use proto::Name;
 use proto::keys::ShareSecret;
 use proto::message::{Member, Role, ShareChange, ShareInfo, UserName};
-use proto::{Name, NamespaceId};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -160,8 +160,7 @@ async fn share(home: &Tree, paths: &[OsString], args: ShareArgs, name: Option<Na
     }
     if args.accept {
         let share = members::accept(home, path, fingerprint).await?;
-        outln!("this machine trusts the key of {}", path_of(&share))?;
-        return show_key(home, share.namespace).await;
+        return Ok(outln!("this machine trusts the key of {}; `kfs shares` prints it", path_of(&share))?);
     }
     if args.adopt {
         let share = members::adopt(home, path, name.as_ref(), terminal).await?;
@@ -183,8 +182,7 @@ async fn share(home: &Tree, paths: &[OsString], args: ShareArgs, name: Option<Na
     for key in keys {
         outln!("shared {} with {} ({role}, key {})", path_of(&share), key.name, key.fingerprint())?;
     }
-    grant.limit.iter().try_for_each(|limit| print_limit(&share, limit))?;
-    show_key(home, share.namespace).await
+    grant.limit.iter().try_for_each(|limit| print_limit(&share, limit))
 }
 
 async fn confirm(home: &Tree, path: Option<&OsStr>) -> Result<()> {
@@ -215,21 +213,6 @@ pub(super) fn limit_note(share: &ShareInfo) -> String {
     share.limit_bytes.map_or_else(String::new, |bytes| format!("  limit {}", BinaryBytes(bytes)))
 }
 
-/// Uses stderr, because scripts take the only fingerprint on stdout for the member's. The command has succeeded, so a
-/// failure is not reported.
-async fn show_key(home: &Tree, share: NamespaceId) -> Result<()> {
-    let shares = home.session.shares().await.unwrap_or_default();
-    if let Some(share) = shares.iter().find(|listed| listed.namespace == share)
-        && let Ok(key) = home.session.share_fingerprint(share)
-    {
-        kfs_base::errln!(
-            "kfs: the key of {} is {key}; `kfs shares` must print the same for each member",
-            path_of(share)
-        );
-    }
-    Ok(())
-}
-
 async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>, has_yes: bool) -> Result<()> {
     let Some(member) = member else {
         let share = members::delete_share(home, path, &Terminal::default().with_yes(has_yes)).await?;
@@ -242,9 +225,6 @@ async fn unshare(home: &Tree, path: &OsStr, member: Option<UserName>, has_yes: b
 async fn list(home: &Tree, as_json: bool) -> Result<()> {
     let mut shares = home.shares().await?;
     shares.sort_by_key(share_path);
-    if !as_json && shares.iter().all(|share| share.role.is_none()) {
-        kfs_base::errln!("kfs: you have no shares; create one with `kfs share PATH USER`");
-    }
     for path in pipeline(shares.iter().map(|share| original::leftover(home, share))).await?.into_iter().flatten() {
         kfs_base::errln!(
             "kfs: an interrupted `kfs share` has left the hidden copy {}; remove it with `kfs rm -r`",

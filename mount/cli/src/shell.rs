@@ -7,19 +7,18 @@ mod input;
 mod paths;
 pub(super) mod syntax;
 
-use super::connection::{check_paths, explained, with_uploads};
+use super::connection::{self, explained};
 use super::list;
 use super::read::{View, WithAt};
 use super::terminal::Terminal;
-use super::transfer::{download, upload};
-use crate::location::looks_local;
-use crate::location::spelling::Intent;
+use super::transfer::{default_target, download, locate_upload, refuse_same_file, upload};
+use crate::location::{Intent, Location, default_path, from_root};
 use anyhow::{Context, Result, bail, ensure};
 use input::Input;
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
-use kfs_client::connect::{Access, load_config};
+use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::remote::{Remote, RemoteError, Tree};
 use kfs_engines::transfer::{self, Uploaders, is_standard_input};
@@ -28,7 +27,6 @@ use proto::message::FileKind;
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::path::Path;
-use std::slice::from_ref;
 use syntax::{Command, Line, LsArgs, PlainCommand, TransferArgs};
 
 #[derive(clap::Args)]
@@ -41,15 +39,17 @@ pub(super) struct ShellArgs {
 }
 
 pub(super) fn run(args: &ShellArgs) -> Result<()> {
-    let config = &load_config(&args.access.options())?;
-    with_uploads(config, async |remote, uploaders| {
-        Shell { remote, uploaders, config, dir: WorkingDir::default() }.run().await
+    let location = Location::of_files(&args.access, &[], Intent::Read)?;
+    let config = &location.config()?.clone();
+    connection::upload(location, async |remote, uploaders, _| {
+        Shell { remote, uploaders, access: &args.access, config, dir: WorkingDir::default() }.run().await
     })
 }
 
 struct Shell<'a> {
     remote: &'a Remote,
     uploaders: &'a Uploaders,
+    access: &'a Access,
     config: &'a Config,
     dir: WorkingDir,
 }
@@ -91,19 +91,22 @@ impl Shell<'_> {
     async fn execute(&mut self, command: Command) -> Result<()> {
         match command {
             Command::Quit => Ok(()),
-            Command::Pwd => Ok(outln!("{}", shown(self.dir.path()))?),
+            Command::Pwd => Ok(outln!("{}", shown(from_root(self.checked(&self.here(), Intent::Read).await?)))?),
             Command::Cd { dir } => self.cd(&dir).await,
             Command::Put(args) => self.put(&args).await,
             Command::Ls(WithAt { args: LsArgs { format, paths }, view }) => {
-                let paths = if paths.is_empty() { vec![self.dir.path().into()] } else { paths };
-                let (tree, paths) = self.find(&paths, view).await?;
-                list::ls(&tree, &paths, format).await
+                let paths = self.resolve(&if paths.is_empty() { vec![self.here()] } else { paths });
+                let location = view.locate(self.access, &paths, Intent::Read)?;
+                let (tree, paths) = self.find(&location, &view).await?;
+                list::ls(&tree, &paths, format, &location.spellings()).await
             }
             Command::Get(WithAt { args: TransferArgs { flags, paths }, view }) => {
                 let (typed, to) = flags.copy.split(&paths, Some("."))?;
                 refuse_standard_input("get", flags.copy.inputs())?;
-                let (tree, sources) = self.find(typed, view).await?;
-                download(&tree, &flags, &sources, &expand_home(to), Some(self.config)).await
+                let to = &expand_home(to);
+                let location = view.locate_download(self.access, &flags, &self.resolve(typed), to)?;
+                let (tree, sources) = self.find(&location, &view).await?;
+                download(&tree, &flags, &sources, to, Some(self.config)).await
             }
         }
     }
@@ -120,20 +123,27 @@ impl Shell<'_> {
     }
 
     async fn put(&self, TransferArgs { flags, paths }: &TransferArgs) -> Result<()> {
-        let here = if self.dir.path() == Path::new("/") && !looks_local(".".as_ref()) { "/" } else { "." };
+        let here = if self.dir.is_set() { "." } else { default_target() };
         let (patterns, to) = flags.copy.split(paths, Some(here))?;
         let sources = patterns.iter().map(|path| expand_local(path)).collect::<Result<Vec<_>>>()?.concat();
         refuse_standard_input("put", sources.iter().map(OsString::as_os_str).chain(flags.copy.inputs()))?;
-        let to = self.checked(to, Intent::Change).await?;
-        upload(self.remote, self.uploaders, flags, &sources, &to, None, self.config).await
+        let location = locate_upload(self.access, flags, &sources, &self.dir.resolve(to))?;
+        location.check(self.remote).await?;
+        upload(self.remote, self.uploaders, flags, &sources, &location.paths()[0], None, Some(self.config)).await
     }
 
     /// The tree as it is now or at a moment, and the paths in it that match.
-    async fn find(&self, patterns: &[OsString], view: View) -> Result<(Tree, Vec<OsString>)> {
-        let home: &Tree = self.remote;
-        let patterns = Vec::from_iter(patterns.iter().map(|path| self.dir.resolve(path)));
-        check_paths(home, &patterns, Intent::Read).await?;
-        view.open(home, &patterns).await
+    async fn find(&self, location: &Location, view: &View) -> Result<(Tree, Vec<OsString>)> {
+        location.check(self.remote).await?;
+        view.open(self.remote, location.paths()).await
+    }
+
+    fn here(&self) -> OsString {
+        if self.dir.is_set() { self.dir.path().into() } else { default_path(self.access) }
+    }
+
+    fn resolve(&self, paths: &[OsString]) -> Vec<OsString> {
+        paths.iter().map(|path| self.dir.resolve(path)).collect()
     }
 
     async fn execute_plain(&self, command: PlainCommand) -> Result<()> {
@@ -141,15 +151,17 @@ impl Shell<'_> {
         match command {
             PlainCommand::Upload { file, name } => {
                 let file = Path::new(&file);
+                let is_same = file == Path::new(&name);
                 let name =
-                    self.checked(&name, if file.ends_with(&name) { Intent::Create } else { Intent::Change }).await?;
+                    self.checked_copy(&name, if is_same { Intent::Create } else { Intent::Change }, file).await?;
                 ensure!(file.exists(), "UPLOAD: there is no local file {}", shown(file));
                 transfer::put_one(remote, uploaders, file, &name, &Terminal::new(true)).await?;
                 outln!("uploaded {} as {}", file.display(), name.display())?;
                 Ok(())
             }
             PlainCommand::Download { name, file } => {
-                let name = self.checked(&name, Intent::Read).await?;
+                let local = file.as_deref().or(Path::new(&name).file_name()).unwrap_or_default();
+                let name = self.checked_copy(&name, Intent::Read, local.as_ref()).await?;
                 let remote = &explain_error("DOWNLOAD", remote.enter(&name).await)?;
                 explain_error("DOWNLOAD", remote.resolve(&name).await)?;
                 // Follow a local symlink only if the user named it. Otherwise it may come from an earlier download.
@@ -171,7 +183,7 @@ impl Shell<'_> {
                 Ok(())
             }
             PlainCommand::View { name } => {
-                let name = self.checked(name.as_deref().unwrap_or(self.dir.path().as_os_str()), Intent::Read).await?;
+                let name = self.checked(&name.unwrap_or_else(|| self.here()), Intent::Read).await?;
                 list::print(remote, &name, true).await.or_else(|error| explain_error("VIEW", Err(error.downcast()?)))
             }
         }
@@ -179,9 +191,18 @@ impl Shell<'_> {
 
     /// The remote path for an argument, unless it is ambiguous.
     async fn checked(&self, path: &OsStr, intent: Intent) -> Result<OsString> {
-        let path = self.dir.resolve(path);
-        check_paths(self.remote, from_ref(&path), intent).await?;
-        Ok(path)
+        let location = Location::of_files(self.access, &[self.dir.resolve(path)], intent)?;
+        location.check(self.remote).await?;
+        Ok(location.paths()[0].clone())
+    }
+
+    /// [`Shell::checked`] for the remote side of a transfer with the file `local`.
+    async fn checked_copy(&self, path: &OsStr, intent: Intent, local: &Path) -> Result<OsString> {
+        let remote = self.checked(path, intent).await?;
+        if remote != self.dir.resolve(path) {
+            refuse_same_file(local, path.as_ref(), remote.as_ref())?;
+        }
+        Ok(remote)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::connection;
 use super::share::limit_note;
 use super::terminal::Terminal;
-use crate::location::Location;
+use crate::location::{Location, Spellings};
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, stream};
 use indicatif::BinaryBytes;
@@ -35,7 +35,7 @@ pub(super) struct DuArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Remote paths or patterns [default: /; with --at in a mount or synced folder, the working directory].
+    /// Remote paths or patterns [default: .].
     pub paths: Vec<OsString>,
 }
 
@@ -60,14 +60,15 @@ pub(super) struct DfArgs {
     path: Option<OsString>,
 }
 
-pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs) -> Result<()> {
+pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs, spellings: &Spellings) -> Result<()> {
+    let typed = Vec::from_iter(paths.iter().map(|path| spellings.of(path)));
     // The released JSON of a single total has no path.
-    let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && paths != args.paths;
+    let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && typed != args.paths;
     let terminal = Terminal::default();
     let failures = Failures::new(&terminal);
     let progress = terminal.progress(Work::Entries("listing"));
     let mut results =
-        pin!(Usage::of_each(tree, paths, args.max_depth.unwrap_or(0), &progress).zip(stream::iter(paths)));
+        pin!(Usage::of_each(tree, paths, args.max_depth.unwrap_or(0), &progress).zip(stream::iter(&typed)));
     while let Some((measured, top)) = results.next().await {
         if let Some(sums) = failures.check(measured)? {
             progress.suspend(|| print_usage(top, sums, has_path_key, args))?;

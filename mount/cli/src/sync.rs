@@ -5,7 +5,7 @@ pub(super) mod folders;
 mod turn;
 
 use super::terminal::Terminal;
-use crate::location::spelling::{self, Intent};
+use crate::location::{Intent, Location};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
@@ -150,7 +150,10 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         kfs_base::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
-    let mut pairing = Pairing::update(stored, args.init.as_deref(), &args.access).with_context(|| {
+    let location = Location::of_files(&args.access, args.init.as_slice(), Intent::Mirror)?;
+    let location = if location.is_local() || args.dry_run { location } else { location.changing(Intent::Change)? };
+    let init = location.paths().first().cloned();
+    let mut pairing = Pairing::update(stored, init.as_deref(), &args.access).with_context(|| {
         format!("{} is not a synced folder; mount its disk, or pair it with --init REMOTE", shown(&dir))
     })?;
     args.choices.apply(&dir, &mut pairing)?;
@@ -176,7 +179,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         files
     });
     let options = &Options {
-        init: args.init.clone(),
+        init,
         once: args.once,
         dry_run: args.dry_run,
         gitignore: args.choices.gitignore,
@@ -213,8 +216,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         }
         let mut syncer = None;
         let work = async {
-            let intent = if args.dry_run { Intent::Read } else { Intent::Change };
-            spelling::check(&remote, args.init.as_slice(), intent, &*monitor.reporter).await?;
+            location.check(&remote).await?;
             loop {
                 let started =
                     syncer.insert(prepare(options, &dir, pairing.clone(), &remote, &mut folder, &monitor).await?);
@@ -267,7 +269,7 @@ fn given<T>(flags: impl IntoIterator<Item = (bool, T)>) -> impl Iterator<Item = 
 }
 
 /// Follows the symlinks that lead to a folder, even if it does not exist yet.
-fn resolve(dir: &Path) -> Result<PathBuf> {
+pub(super) fn resolve(dir: &Path) -> Result<PathBuf> {
     let dir = std::path::absolute(dir)?;
     let real = |above: &Path| Some(above.canonicalize().ok()?.iter().chain(dir.strip_prefix(above).ok()?).collect());
     Ok(dir.ancestors().find_map(real).unwrap_or_else(|| dir.clone()))

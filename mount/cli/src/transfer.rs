@@ -1,15 +1,14 @@
 //! `kfs put` and `kfs get`.
 
-use super::connection::{check_paths, with_uploads};
+use super::connection;
 use super::failure::Usage;
 use super::own_files;
 use super::terminal::Terminal;
 use super::transfer_flags::{CopyFlags, Transfer};
-use crate::location::spelling::{Intent, explain_missing};
-use crate::location::{from_root, looks_local};
+use crate::location::{Intent, Location, from_root, is_inside};
 use anyhow::{Context, Result, ensure};
-use kfs_base::escape::shown;
-use kfs_client::connect::{Access, load_config};
+use kfs_base::escape::{quoted, shown};
+use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::remote::{Remote, Tree, means_directory};
 use kfs_engines::report::Reporter;
@@ -35,8 +34,8 @@ pub(super) struct PutArgs {
     /// write under an excluded name and then rename.
     #[arg(long, requires = "moves")]
     allow_nfs_export: bool,
-    /// Local sources, then the remote target, which is created if it ends in `/`. A single path is uploaded to the
-    /// root. `-` is standard input.
+    /// Local sources, then the remote target, which is created if it ends in `/`. The default target is `.`.
+    /// `-` is standard input.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
@@ -76,24 +75,49 @@ impl GetArgs {
 }
 
 pub(super) fn put(args: &PutArgs) -> Result<()> {
-    // Below the top of a mount or synced folder, `.` is refused as ambiguous.
-    let root = if args.paths.len() == 1 && looks_local(".".as_ref()) { "." } else { "/" };
     // If a local glob matches nothing, the target is the only path.
-    let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then_some(root);
+    let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then(default_target);
     let (sources, to) = args.flags.copy.split(&args.paths, default)?;
-    let config = load_config(&args.access.options())?.for_upload(args.flags.certain_upload_bytes(sources));
-    // In `put NAME NAME`, the target cannot mean the local file.
-    let is_source = sources.iter().any(|source| absolute(source).ok() == absolute(to).ok());
-    let moving = args.moves.then_some(args);
-    with_uploads(&config, async |home, uploaders| {
-        check_paths(home, &[to.into()], if is_source { Intent::Create } else { Intent::Change }).await?;
-        if !args.flags.copy.dry_run && !is_source && args.flags.copy.target() == TargetMode::Auto {
-            confirm_target(home, sources, to, args.flags.copy.yes).await?;
+    let location = locate_upload(&args.access, &args.flags, sources, to)?;
+    let location = location.tuned(|config| config.for_upload(args.flags.certain_upload_bytes(sources)))?;
+    let config = location.usable_config()?;
+    let may_mistake = location.intent() == Intent::Change && args.flags.copy.target() == TargetMode::Auto;
+    connection::upload(location, async |home, uploaders, remote| {
+        if may_mistake && !args.flags.copy.dry_run {
+            confirm_target(home, sources, (to, &remote[0]), args.flags.copy.yes).await?;
         }
-        upload(home, uploaders, &args.flags, sources, to, moving, &config)
-            .await
-            .map_err(|error| explain_missing(error, &[to.into()]))
+        upload(home, uploaders, &args.flags, sources, &remote[0], args.moves.then_some(args), config.as_ref()).await
     })
+}
+
+/// With a connection flag, `.` is refused as ambiguous below the top of a mount or synced folder.
+pub(super) fn default_target() -> &'static str {
+    if is_inside() { "." } else { "/" }
+}
+
+pub(super) fn locate_upload(access: &Access, flags: &Flags, sources: &[OsString], to: &OsStr) -> Result<Location> {
+    // In `put NAME NAME`, the target cannot mean the local file.
+    let is_source = sources.iter().any(|source| is_same_path(source.as_ref(), to.as_ref()));
+    let location = Location::of_files(access, &[to.into()], if is_source { Intent::Create } else { Intent::Change })?;
+    if let Some((to, remote)) = location.moved().next() {
+        sources.iter().try_for_each(|source| flags.refuse_same_file(source.as_ref(), to, remote))?;
+    }
+    Ok(location)
+}
+
+/// Refuses a transfer within a mount or synced folder onto its own source. `remote` is the path of its remote side.
+pub(super) fn refuse_same_file(source: &Path, to: &Path, remote: &Path) -> Result<()> {
+    ensure!(
+        source == Path::new(STANDARD) || !is_same_path(source, to),
+        "{} would be copied onto itself, because the remote path means {} here; start the remote path with /",
+        quoted(source),
+        quoted(from_root(remote))
+    );
+    Ok(())
+}
+
+fn is_same_path(one: &Path, other: &Path) -> bool {
+    absolute(one).ok() == absolute(other).ok()
 }
 
 /// `moving` has the flags of `--move`.
@@ -104,14 +128,14 @@ pub(super) async fn upload(
     sources: &[OsString],
     to: &OsStr,
     moving: Option<&PutArgs>,
-    config: &Config,
+    config: Option<&Config>,
 ) -> Result<()> {
     let move_after = moving.map(|args| args.flags.copy.filter.min_age.unwrap_or_default());
     let allow_nfs_export = moving.is_some_and(|args| args.allow_nfs_export);
     let work = async |options: Options<'_>, terminal: &Terminal| {
         transfer::put(home, uploaders, sources, to, Options { move_after, allow_nfs_export, ..options }, terminal).await
     };
-    flags.run(if moving.is_some() { Transfer::Move } else { Transfer::Upload }, Some(config), work).await
+    flags.run(if moving.is_some() { Transfer::Move } else { Transfer::Upload }, config, work).await
 }
 
 pub(super) async fn download(
@@ -128,6 +152,14 @@ pub(super) async fn download(
 }
 
 impl Flags {
+    /// [`refuse_same_file`] for a target that may be a directory.
+    pub fn refuse_same_file(&self, source: &Path, to: &Path, remote: &Path) -> Result<()> {
+        if let Some(name) = source.file_name().filter(|_| self.copy.target() != TargetMode::Exact) {
+            refuse_same_file(source, &to.join(name), remote)?;
+        }
+        refuse_same_file(source, to, remote)
+    }
+
     /// The size of the named files, unless a flag may skip or slow down their upload.
     fn certain_upload_bytes(&self, sources: &[OsString]) -> u64 {
         if self.update || self.copy.no_clobber || self.copy.dry_run || self.bwlimit != Rate::default() {
@@ -158,8 +190,13 @@ pub(super) fn looks_like_address(path: &OsStr) -> bool {
     path.to_string_lossy().split('/').next().is_some_and(is_address)
 }
 
-/// Needs consent if the target looks like scp's address, or like the last match of a local glob.
-async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, has_yes: bool) -> Result<()> {
+/// Needs consent if the target looks like scp's address, or like the last match of a local glob. `to` is as typed.
+async fn confirm_target(
+    home: &Tree,
+    sources: &[OsString],
+    (to, remote): (&OsStr, &OsStr),
+    has_yes: bool,
+) -> Result<()> {
     let local = Path::new(to);
     let is_like = |source: &Path| {
         (!means_directory(to) || means_directory(source.as_os_str()))
@@ -176,12 +213,12 @@ async fn confirm_target(home: &Tree, sources: &[OsString], to: &OsStr, has_yes: 
         }
         _ => return Ok(()),
     };
-    let action = match home.open(to).await {
+    let action = match home.open(remote).await {
         Ok(entry) if entry.attr.kind == FileKind::Dir => return Ok(()),
         Ok(_) => "replaces",
         Err(_) => "creates",
     };
-    let (remote, source) = (shown(from_root(to)), shown(&sources[0]));
+    let (remote, source) = (shown(from_root(remote)), shown(&sources[0]));
     let effect =
         format!("the target {} {doubt} ({advice}). This {action} the remote {remote} with {source}", shown(to));
     Terminal::default()

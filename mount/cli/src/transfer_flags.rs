@@ -61,7 +61,7 @@ pub(super) struct CopyFlags {
     no_target_directory: bool,
     /// Afterwards, delete what the source's directories lack, except excluded paths. Deletes nothing after a failure.
     #[arg(long, requires = "recursive")]
-    delete: bool,
+    pub delete: bool,
     /// If --delete would remove more than N files, remove none and fail.
     #[arg(long, value_name = "N", requires = "delete")]
     max_delete: Option<u64>,

@@ -2,13 +2,14 @@
 
 mod publish;
 
-use super::connection::with_paths;
+use super::connection;
 use super::list::kind_name;
-use crate::location::spelling::Intent;
+use crate::location::{Intent, Location};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kfs_base::escape::{printable, shown};
 use kfs_base::{errln, outln};
 use kfs_client::connect::Access;
+use kfs_config::Config;
 use kfs_engines::history::author;
 use kfs_engines::history::when::local_time;
 use kfs_engines::remote::Remote;
@@ -45,10 +46,14 @@ pub(super) struct WatchArgs {
     pub path: OsString,
 }
 
-pub(super) fn run(args: &WatchArgs) -> anyhow::Result<()> {
+pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
+    // A misread path would publish the names in another directory.
+    let intent = if args.publish.is_some() { Intent::Change } else { Intent::Read };
+    let location = Location::of_files(&args.access, from_ref(&args.path), intent)?.tuned(Config::for_metadata_only)?;
+    args.path.clone_from(&location.paths()[0]);
     match &args.publish {
-        Some(topic) => publish::run(args, topic),
-        None => with_paths(&args.access, from_ref(&args.path), Intent::Read, async |home| print(home, args).await),
+        Some(topic) => publish::run(&args, &location, topic),
+        None => connection::read(location, async |home, _| print(home, &args).await),
     }
 }
 

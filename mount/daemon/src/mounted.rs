@@ -153,6 +153,10 @@ impl Mounted {
             budget: self.budget.clone(),
             losses: self.losses.clone(),
             host,
+            lends_to_account: options.idmap_user == Some(true)
+                && !options.is_read_only()
+                && options.at.is_none()
+                && remote_root(source) == Path::new("/"),
             serving,
         });
         let admits_account = options.allow_other && rustix::process::geteuid().is_root();
@@ -429,6 +433,8 @@ struct Control {
     budget: Arc<UnmountBudget>,
     losses: Arc<LossFinder>,
     host: Arc<Host>,
+    /// The account in `uid=` owns every file of the user's whole home.
+    lends_to_account: bool,
     /// This thread ends when the kernel releases the filesystem.
     serving: JoinHandle<()>,
 }
@@ -504,6 +510,10 @@ impl Controlled for Control {
 
     fn account_flush(&self, timeout: Duration) -> Flushing {
         Box::pin(self.flush_for(flush::Caller::Account, timeout))
+    }
+
+    fn lends_to_account(&self) -> bool {
+        self.lends_to_account
     }
 
     fn lend(&self, channel: Channel, is_change: bool) -> std::io::Result<()> {

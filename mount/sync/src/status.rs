@@ -7,6 +7,7 @@ pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
 mod questions;
+mod text;
 
 pub use questions::Question;
 
@@ -14,11 +15,10 @@ use crate::events::{Events, Request};
 use crate::local::disk::is_in_mount;
 use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, with_path};
 use crate::privacy::Lookout;
-use crate::safety::held_message;
 use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
 use commands::{Answer, Commands};
-use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
+use indicatif::{ProgressBar, WeakProgressBar};
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use kfs_client::Client;
@@ -150,12 +150,6 @@ struct Live {
     host: Option<Arc<Host>>,
     server: Option<Server>,
     progress: WeakProgressBar,
-}
-
-/// The status as text, or `None` if `dir` is not a synced folder.
-pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
-    let Some(report) = read(dir)? else { return Ok(None) };
-    Ok(Some(if as_json { serde_json::to_string(&report)? } else { report.text() }))
 }
 
 /// The report of the running or the last sync, or `None` if `dir` is not a synced folder.
@@ -387,69 +381,6 @@ impl Report {
         let (direction, only) = (choices.direction, choices.only.paths().iter().map(RelPath::to_string).collect());
         Report { folder: shown(dir), remote: shown(remote), direction, only, bwlimit: *bwlimit, ..self }
     }
-
-    /// The folder, its state and its questions.
-    pub fn headline(&self) -> String {
-        let pid = self.pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
-        let state = match self.state {
-            Phase::Stopped => "not running; `kfs sync` with --dry-run lists the changes since the last run".to_owned(),
-            Phase::Offline => "OFFLINE: changes are synced once the server is reachable".to_owned(),
-            Phase::Scanning => "scanning".to_owned(),
-            Phase::Syncing => format!("syncing: {} of {}", BinaryBytes(self.bytes_done), BinaryBytes(self.bytes_total)),
-            Phase::Incomplete => "NOT UP TO DATE".to_owned(),
-            Phase::Synced => {
-                let time = self.polled_at.as_ref().map(|time| format!(" as of {time}")).unwrap_or_default();
-                let except =
-                    if self.skipped.count + self.differences.count > 0 { ", except for the paths below" } else { "" };
-                format!("up to date{time}{except}: {} file{}", self.files, if self.files == 1 { "" } else { "s" })
-            }
-        };
-        let mut lines = vec![format!("{} is paired with {}{pid}", self.folder, self.remote), state];
-        lines.extend(self.questions.iter().flat_map(Question::lines));
-        lines.extend((self.held_deletions > 0).then(|| held_message(self.held_deletions)));
-        lines.extend(self.problem.clone());
-        lines.join("\n  ")
-    }
-
-    fn text(&self) -> String {
-        let mut lines = vec![self.headline()];
-        match self.direction {
-            Direction::TwoWay => {}
-            Direction::SendOnly => {
-                lines.push("send-only: remote changes stay there; --revert discards them".to_owned())
-            }
-            Direction::ReceiveOnly => {
-                lines.push("receive-only: local changes stay here; --revert discards them".to_owned())
-            }
-        }
-        lines.extend(self.only.iter().map(|path| format!("only: {path}")));
-        lines.extend((self.bwlimit != Rate::default()).then(|| format!("bwlimit: {}", self.bwlimit)));
-        let differences = (self.direction != Direction::TwoWay).then_some(("differences", &self.differences));
-        lines.extend(self.warning.clone());
-        lines.extend(kfs_client::kafka::status_lines(&self.kafka).map(|line| line.trim_start().to_owned()));
-        for (title, list) in [
-            ("pending", &self.pending),
-            ("conflicts", &self.conflicts),
-            ("errors", &self.errors),
-            ("skipped", &self.skipped),
-        ]
-        .into_iter()
-        .chain(differences)
-        .chain((self.holds.count > 0).then_some(("holds (add --hold PATH to answer only one)", &self.holds)))
-        .chain((self.ignored.count > 0).then_some(("ignored", &self.ignored)))
-        .chain((self.exposed.count > 0).then_some(("EXPOSED SECRETS", &self.exposed)))
-        {
-            lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
-            let line = |Line { path, reason }: &Line| {
-                let is_shown = reason.is_empty() || self.questions.iter().any(|it| reason.starts_with(&it.reason));
-                if is_shown { format!("  {path}") } else { format!("  {path}: {reason}") }
-            };
-            lines.extend(list.items.iter().map(line));
-        }
-        lines.extend(self.speed.iter().flat_map(|speed| speed.lines(self.bwlimit)));
-        lines.extend(self.conflict_advice.clone());
-        lines.join("\n  ")
-    }
 }
 
 #[cfg(test)]
@@ -465,8 +396,8 @@ mod tests {
         );
         monitor.set_progress(&bar);
         bar.inc(1 << 20);
-        let text = Report { state: Phase::Syncing, ..monitor.report() }.text();
-        assert!(text.contains("syncing: 1.00 MiB of 4.00 MiB"), "{text}");
+        let text = Report { state: Phase::Syncing, ..monitor.report() }.text(false);
+        assert!(text.contains("syncing 1.00 MiB of 4.00 MiB"), "{text}");
         drop(bar);
         assert_eq!(monitor.report().bytes_total, 0);
     }

@@ -2,8 +2,8 @@
 //!
 //! * Each mount has a socket in a directory of its user. Only that user and root may connect, which both the mode bits
 //!   and the peer's credentials enforce.
-//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the
-//!   login.
+//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It lends the login only
+//!   if the account can change the user's whole home through the mount anyway.
 //! * The daemon first sends a [`Hello`]. Then each request gets one or more replies.
 //! * The socket lasts as long as the daemon, so a detached mount that still drains can be reached.
 //! * The daemon's side is [`server::ControlServer`]. The client's side, in this file, needs no runtime.

@@ -40,7 +40,7 @@ pub enum Detached {
 /// Why unmounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
-    #[error("{} is in use; stop the processes that `kfs status` lists, or detach it: umount -l {}", .0.display(), .0.display())]
+    #[error("{} is in use; stop the processes that `kfs status -v` lists, or detach it: umount -l {}", .0.display(), .0.display())]
     Busy(PathBuf),
     #[error("{} is covered by another mount; unmount that one first: umount {}", .0.display(), .0.display())]
     Covered(PathBuf),

@@ -22,7 +22,7 @@ pub const MAX_CONNECTIONS: usize = 256;
 /// How long a server waits for a request.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default limit on a line, and on a payload.
-const MAX_MESSAGE_BYTES: usize = 16 << 20;
+pub const MAX_MESSAGE_BYTES: usize = 16 << 20;
 const PEEK_BYTES: usize = 4096;
 const HANG_UP_POLL: Duration = Duration::from_millis(20);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

@@ -27,9 +27,8 @@ impl Progress {
             None => self.bar.unset_length(),
         }
         self.printed.store(0, Ordering::Relaxed);
-        match self.bar.is_hidden() {
-            true => errln!("{step}"),
-            false => self.bar.enable_steady_tick(Duration::from_millis(200)),
+        if !self.bar.is_hidden() {
+            self.bar.enable_steady_tick(Duration::from_millis(200));
         }
     }
 

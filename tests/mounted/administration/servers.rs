@@ -61,7 +61,7 @@ fn a_server_joins_bootstraps_takes_over_and_deregisters() {
     assert_eq!(refused.code(), 1);
     cluster.kill_server_at(second);
     let taken = cluster.bootstrap(second).unwrap().done().unwrap().text();
-    assert!(taken.contains("took a snapshot of the server") && taken.contains(&id_of(&cluster, 0)), "{taken}");
+    assert!(taken.starts_with("copied ") && taken.contains(&id_of(&cluster, 0)), "{taken}");
     cluster.start_server_at(second).unwrap();
 
     // From here on, the second server serves everything from its state copy and the log.

@@ -31,7 +31,7 @@ fn cp_copies_whole_files_or_changes_nothing() {
         fails 'same target' k cp '/?/file' /new; fails '-r copies' k cp /a /c; test ! -e c
         fails 'is a directory' k cp -T /a/file /team; fails 'not a directory' k cp -rT /a /b/file
         fails 'no such directory' k cp /a/file /b/file/
-        fails 'nothing was changed' login env -C $PWD/a kfs cp file /team"#;
+        fails 'could start here' login env -C $PWD/a kfs cp file team"#;
     run(&owner, body);
     let body = r#"team=/Shared/cpowner/team; k cp $team/a/file /; is one cat file
         fails 'denied|read-only' k cp /file $team; fails 'denied|read-only' k rm -f $team/a/file
@@ -51,7 +51,7 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         echo x > d/a.txt; seq 1000 > d/sub/deep/f; echo one > d/team/plan; kfs snapshot create s
         kfs share d/team globmember; echo odd > d/team/$'\xff'.csv
         is 'a b l odd one' k cat '/d/*.csv' '/d/[ab].txt' '/d/*/*.csv' '/Shared/*/*/plan'
-        fails '^a$' k cat /d/sub /d/a.csv; fails 'only with --glob' login env -C $PWD/d kfs rm -f '*.csv'
+        fails '^a$' k cat /d/sub /d/a.csv; fails 'only with --glob' login env -C $PWD/d kfs rm -f './*.csv'
         fails 'no such file' k cat '/d/*.pdf'; k get '/d/*.csv' down/; is 'a.csv b.csv' ls -A $T/down
         is '/d/a.csv /d/a.txt /d/sub: deep' k ls -a '/d/a*' /d/sub
         is '/d/sub: deep /d/sub/deep: f /d/team: plan \xff.csv' k ls -R '/d/*/'

@@ -34,10 +34,11 @@ fn mistakes_before_the_first_login_name_the_remedy() {
 fn quotas_and_read_only_shares_are_explained() {
     script(
         r#"
-        user add msg-ann --quota 1M --password-file password >out 2>next
-        grep -x 'msg-ann: 0 bytes (of 1048576), 1 inodes (no limit)' out
+        fails 'at least 8 characters' on_terminal 'kfs-server user add msg-ann --data "$DATA"' <<<short
+        [[ $(user add msg-ann --quota 1M --password-file password) = 'added the user msg-ann' ]]
+        user quota msg-ann | grep -x 'msg-ann: 0 bytes (of 1048576), 1 inodes (no limit)'
         says 'of 1.00 MiB' on_terminal 'kfs-server user quota msg-ann --data "$DATA"'
-        $(grep -o 'kfs login.*' next) --password-file password
+        kfs login --user msg-ann --password-file password
         user add msg-bob --password-file password --credential bob
         says 'created the remote directory /team' kfs sync folder --init /team --once
         head -c 2M /dev/urandom >large

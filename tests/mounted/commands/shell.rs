@@ -21,7 +21,7 @@ fn a_script_browses_and_transfers_from_its_working_directory() {
 
         fails 'did not run' login kfs shell <<<$'put - x\nput -rT in\nls --user x\ncd a.txt\nDELETE a.txt'
         for error in 'standard input' 'needs a target' "'--user'" 'not a directory'; do grep -q "$error" <<<"$said"; done
-        fails 'sees ./my docs' login env -C "$PWD/my docs" kfs shell <<<$'put a.txt\ncd .\nDELETE a.txt'
+        fails 'onto itself' login env -C "$PWD/my docs" kfs shell <<<'put a.txt'
         fails 'cannot be removed' login kfs shell <<<$'cd team\nDELETE .'; test -d team/tree
         test "$(cat a.txt)" = root"#;
     let expected = "/my docs\ndeleted /my docs/b.txt\n.hidden\na.txt\nsub\nold\nbrowser\n\
@@ -94,7 +94,7 @@ fn status_shows_the_round_trip_the_traffic_the_limit_and_cache_hits() {
         soon 'test -e folder/down'
         for _ in 1 2; do dd if=folder/down of=/dev/null bs=1M iflag=direct; done
         for dir in . $T/folder; do kfs status --json $dir; done
-        kfs status . >$T/text; kfs status $T/folder >>$T/text
+        kfs status -v >$T/text; kfs status -v $T/folder >>$T/text
         kill $(cat $T/pid); wait; kfs status --json $T/folder; cat $T/text"#;
     let output = user.run(script, &[]);
     let [mount, folder, stopped] =

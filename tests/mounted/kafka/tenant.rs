@@ -78,5 +78,5 @@ fn eventually<T: std::fmt::Debug>(mut observe: impl FnMut() -> T, holds: impl Fn
 }
 
 fn mount_status(cluster: &Cluster, mount: &Mount) -> String {
-    cluster.kfs("ann", &["status"]).arg(mount.path()).finish().unwrap().text()
+    cluster.kfs("ann", &["status", "-v"]).arg(mount.path()).finish().unwrap().text()
 }

@@ -128,17 +128,25 @@ test_boot_guide() {
     pid=$(kfs status /mnt/files | grep -oP -m1 '\(pid \K\d+')
     kill -KILL "$(pgrep --parent "$pid")" "$pid"
     soon test ! -e "/proc/$pid"
-    guide '^Mount' | grep '^added idmap=user'
+    guide '^Mount' | grep '^mounted'
     cmp /etc/fstab fstab
     [[ $(stat -c %a /etc/fstab) = "$(stat -c %a fstab)" ]]
     setpriv --reuid alice --regid alice --clear-groups grep mine /mnt/files/numbered
+    if HOME=/mnt/home kfs logout; then exit 1; fi
     umount /mnt/files
 
     rm -r /mnt/home carol.kfs
     mount /mnt/files
     soon mountpoint /mnt/files
     [[ $(cat /mnt/files/note) = mine && $(stat -c %a:%U /mnt/files) = 700:alice ]]
-    umount /mnt/files
+
+    # Options and the login stay unless they are given.
+    if kfs autostart mount /mnt/files -o misspelt; then exit 1; fi
+    kfs autostart mount /mnt/files -o noatime
+    kfs autostart mount /mnt/files
+    [[ $(grep -c "uid=$(id -u alice),.*noatime" /etc/fstab) = 1 && $(grep -c '^carol@' /etc/fstab) = 1 ]]
+    guide '^Remove'
+    [[ $(</etc/fstab) = '# a last line without an end' && -z $(ls /mnt/files) && -z $(find /etc/kfs -name 'carol-*') ]]
 }
 
 test_scripts_guide() {
@@ -166,12 +174,18 @@ test_sync_guide() {
 
     # The boot test runs this section with systemd.
     mkdir bin
-    printf '#!/bin/sh\necho "$@" >~/called\n' >bin/systemctl
-    printf '#!/bin/sh\necho kfs-sync@Documents.service\n' >bin/systemd-escape
+    printf '#!/bin/sh\necho "$@" >>~/called\n' >bin/systemctl
+    printf '#!/bin/sh\nprintf %%s "$2" | od -An -v -tx1 | tr -d " \\n"\n' >bin/systemd-escape
     chmod +x bin/*
-    PATH=~/bin:$PATH guide 'at login'
-    grep -x -- '--user enable --force --now kfs-sync@Documents.service' called
-    grep -xF "ExecStart=\"$(command -v kfs)\" sync %f" .config/systemd/user/kfs-sync@Documents.service
+    PATH=~/bin:$PATH
+    guide 'at login'
+    grep -- "enable --force --now $HOME/.config/systemd/user/kfs-sync@.*service$" called
+    grep -F "\"$(command -v kfs)\" sync \"$HOME/Documents\"" .config/systemd/user/kfs-sync@*
+    long=$(printf 'я%.0s' {1..70})/'100% $HOME'
+    kfs autostart sync "$long" --init /long
+    grep -F '/100%% $$HOME"' .config/systemd/user/kfs-sync-*.service
+    for dir in "$long" Documents; do kfs autostart sync "$dir" --remove; done
+    [[ $(grep -c disable called) = 2 && -z $(ls .config/systemd/user) ]]
 }
 
 test_undo_guide() {
@@ -182,7 +196,7 @@ test_undo_guide() {
     echo mistake >files/report.txt
     mkdir files/project
     echo one | tee files/{project/plan.txt,secrets.env}
-    open_page mount/docs/undo.md -e "s/--at @10/--at $(kfs versions /report.txt | awk 'NR == 1 { print $1 }')/"
+    open_page mount/docs/undo.md
     cd files
     answer=y guide
     [[ $(cat old-report.txt project/* | xargs) = 'draft one' && $(ls project) = plan.txt ]]

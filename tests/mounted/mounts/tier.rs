@@ -63,7 +63,7 @@ fn cached_content_is_not_downloaded_again() {
     let second = mounts();
     assert_all_readable(&second);
     assert_eq!(downloaded(&second), 0);
-    let text = shared().kfs(user, &["status"]).arg(second.path()).finish().unwrap().text();
+    let text = shared().kfs(user, &["status", "-v"]).arg(second.path()).finish().unwrap().text();
     assert!(text.contains("disk cache: 6") && text.contains(&format!("in {}", dir.display())), "{text}");
     for file in files(&dir) {
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");

@@ -112,7 +112,8 @@ fn an_unverified_transfer_waits_for_the_recipient_or_the_administrator() {
 #[test]
 fn a_share_that_was_created_again_waits_for_its_fingerprint() {
     let (owner, member) = (User::unprotected("recreator", "rw"), User::new("comparer"));
-    let share = "mkdir team; echo $RANDOM >team/$RANDOM; kfs share team comparer --rw 2>&1 >/dev/null | grep -oE '[0-9a-f-]{35}'";
+    let share =
+        "mkdir team; echo $RANDOM >team/$RANDOM; kfs share team comparer --rw >&2; kfs shares | grep -oP 'key \\K\\S+'";
     let first = owner.run(share, &[]);
     let body = r#"kfs shares | grep "key $1"; kfs shares --json | grep "$1"
         login kfs sync copy --init /Shared/recreator/team --once"#;

@@ -142,19 +142,21 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
     let [owner, member] = ["killed", "killedmember"].map(User::new);
     let source = owner.state.join("source");
     tree::make(&source, 25, 65).unwrap();
-    for (round, (step, delay_ms)) in
-        [("copying", 0), ("copying", 60), ("removing", 0), ("removing", 5)].into_iter().enumerate()
-    {
+    // The first round measures the command, and the others kill it after a part of that time.
+    let mut duration = None::<Duration>;
+    for (round, percent) in [100, 30, 60, 85].into_iter().enumerate() {
         let name = format!("dir{round}");
         owner.run(r#"cp -a $T/source "$1"; echo one > "$1/edited"; touch -d @1 "$1/edited""#, &[Path::new(&name)]);
         let mut command = shared().command("kfs");
         command.args(["share", &name, member.name]).current_dir(owner.mount.path());
-        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        assert!(lines.any(|line| line.unwrap().contains(step)), "no step {step}");
-        std::thread::sleep(Duration::from_millis(delay_ms));
-        child.kill().unwrap();
+        let started = std::time::Instant::now();
+        let mut child = command.stdout(Stdio::null()).spawn().unwrap();
+        if let Some(duration) = duration {
+            std::thread::sleep(duration * percent / 100);
+            child.kill().unwrap();
+        }
         child.wait().unwrap();
+        duration.get_or_insert(started.elapsed());
         // The edit keeps the size and the time. It fails if it races with a commit that was already sent.
         let finish = r#"dir=$1; soon 'echo two > $dir/edited && touch -d @1 $dir/edited && grep two $dir/edited'
             kfs share $dir killedmember; grep two $dir/edited; rm $dir/edited; touch -r $T/source $dir/"#;
@@ -256,7 +258,8 @@ fn folders_show_their_shares_from_any_mount_and_after_a_move() {
 fn the_next_mount_replays_a_shares_journal_without_being_used() {
     let [owner, member] = ["heirowner", "heirmember"].map(User::new);
     owner.run("mkdir team; kfs share team heirmember --rw", &[]);
-    member.run("mkdir Shared/heirowner/team/new; kfs status . > $T/status; grep /Shared/heirowner/team $T/status", &[]);
+    member
+        .run("mkdir Shared/heirowner/team/new; kfs status -v > $T/status; grep /Shared/heirowner/team $T/status", &[]);
     (0..50).for_each(|n| fs::write(member.mount.join(format!("Shared/heirowner/team/new/{n}")), "kept").unwrap());
     member.mount.kill().unwrap();
     let _next = mount(member.name, &member.state, "");

@@ -102,7 +102,8 @@ fn nightly_backups_share_intact_packs_and_each_is_complete() {
     let damage = cluster.shell(salvage).arg(dir).finish().unwrap().text();
     assert!(damage.contains("/large") && !damage.contains("/small"), "{damage}");
     let third = back_up("series --keep 1 --yes").finish().unwrap();
-    assert!(third.stderr.contains("is damaged") && third.stderr.contains("deleted the old backup"), "{third:?}");
+    assert!(third.stderr.contains("is damaged") && third.text().lines().count() == 1, "{third:?}");
+    assert_eq!(sh(dir, "ls series | wc -l", &[]).unwrap(), "1\n", "the old backup is deleted");
     assert_eq!(fs::read_to_string(&pack).unwrap(), "damaged in both backups");
     let restore = r#"cd "$1"; rm -r first; kfs-server restore series/* --data new; kfs-server check --data new"#;
     cluster.shell(restore).arg(dir).finish().unwrap();
@@ -119,7 +120,7 @@ fn back_up_under_load(cluster: &Cluster, mount: &Mount, backup: &Path) -> u64 {
         assert!(cluster.server_command(&["restore"]).arg(backup).refused(1).unwrap().contains("is incomplete"));
         let before = run::wait_for("a write", READY_BOUND, || Some(synced.load(Ordering::SeqCst)).filter(|n| *n > 0));
         let finished = cluster.server_command(&["backup"]).arg(backup).finish().unwrap();
-        assert!(finished.stderr.contains("copying") && finished.text().contains("verified"), "{finished:?}");
+        assert!(finished.text().contains("verified"), "{finished:?}");
         before.unwrap()
     };
     std::thread::scope(|scope| {

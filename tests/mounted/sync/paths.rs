@@ -16,13 +16,13 @@ fn commands_take_local_paths_and_the_login_of_a_synced_folder() {
         cd docs
         test "$(kfs get --at now both /both team/../both - | xargs)" = 'local root local'
         test "$(kfs get --at now $login both -)" = root
-        says 'using /only instead' kfs versions only
-        fails '/Documents/only: no such' kfs versions ./only
+        test "$(kfs cat both)" = local
+        fails '/Documents/only: no such' kfs versions only
         fails 'leads out of' kfs versions exit/only
         rm both; kfs sync . --once
-        says 'remote path is /Documents/both' kfs undelete both
-        says 'remote path is /only' kfs rm $login only
-        says 'remote path is /Documents/team' kfs share team paths-member
+        says 'restored /Documents/both' kfs undelete both
+        fails 'could start here' kfs rm only; kfs rm $login only
+        kfs share team paths-member
         says 'the share /Documents/team' env -C team kfs history purge --yes
 
         kfs sync "$2/team" --once --init /Shared/paths-owner/team --credential "$2/cred"

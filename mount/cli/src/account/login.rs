@@ -12,8 +12,8 @@ use kfs_kafka::admin::doctor;
 use kfs_sys::options::Source;
 use proto::log::LogError;
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::{Device, UserName};
-use std::io::{IsTerminal, stderr, stdin};
+use proto::message::{AccountRefusal, Device, UserName};
+use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -22,6 +22,8 @@ use zeroize::Zeroizing;
 /// How long the server may be silent before the user is told.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
 const PASSWORD_PROMPTS: usize = 3;
+/// How many machines with one host name can log in at the same time.
+const NAMES_TRIED: usize = 64;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -125,9 +127,6 @@ fn test_kafka(config: &Config) -> anyhow::Result<()> {
     if let Some(saved) = SavedLogin::nearest(config) {
         kafka = saved.with_broker_cache(kafka);
     }
-    if stderr().is_terminal() {
-        errln!("kfs: connecting to Kafka at {}", shown(&kafka.brokers));
-    }
     Ok(doctor::test_connection(&kafka, &|notice| errln!("kfs: {notice}"))?)
 }
 
@@ -138,8 +137,7 @@ fn await_server<T>(config: &Config, work: impl FnOnce() -> T) -> T {
         scope.spawn(move || {
             if ended.recv_timeout(QUIET_WAIT) == Err(RecvTimeoutError::Timeout) {
                 errln!(
-                    "kfs: waiting up to {} s for a kfs-server with the prefix {:?}; if none replies, check the prefix \
-                     or have the server started",
+                    "kfs: waiting up to {} s for a kfs-server with the prefix {:?}",
                     config.mount.timeout.as_secs(),
                     config.prefix
                 );
@@ -159,19 +157,25 @@ async fn register(
 ) -> anyhow::Result<String> {
     let devices = client.account().devices().await?;
     let is_free = |name: &String| devices.iter().all(|device| device.name != *name);
-    let device = match name {
-        Some(name) if is_free(&name) => name,
+    let names = match name {
+        Some(name) if is_free(&name) => vec![name],
         Some(name) => bail!("{user} already has a device {name}; revoke it, or choose another name"),
-        None => default_names().find(is_free).context("no device name is free; give one with --device")?,
+        None => default_names().filter(is_free).take(NAMES_TRIED).collect(),
     };
-    let brokers = Some(saved.brokers.clone());
-    let credential = DeviceCredential { user: user.to_string(), device, secret: DeviceSecret::random(), brokers };
-    // If an invalid credential cannot be removed, the write reports it.
-    let _ = std::fs::remove_file(saved.credential());
-    // Write the credential before registering it, so that the next `kfs login` finds it after an interruption.
-    credential.write(&saved.credential())?;
-    client.account().add_device(&credential).await.context("cannot register this device")?;
-    Ok(credential.device.clone())
+    for device in names {
+        let brokers = Some(saved.brokers.clone());
+        let credential = DeviceCredential { user: user.to_string(), device, secret: DeviceSecret::random(), brokers };
+        // If an invalid credential cannot be removed, the write reports it.
+        let _ = std::fs::remove_file(saved.credential());
+        // Write the credential before registering it, so that the next `kfs login` finds it after an interruption.
+        credential.write(&saved.credential())?;
+        match client.account().add_device(&credential).await {
+            // Another machine has just taken the name.
+            Err(error) if error.refusal() == Some(AccountRefusal::NameTaken) => {}
+            added => return added.map(|()| credential.device.clone()).context("cannot register this device"),
+        }
+    }
+    bail!("cannot register this device, because its name is in use; give another one with --device")
 }
 
 fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()> {

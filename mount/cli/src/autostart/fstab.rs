@@ -1,16 +1,20 @@
-//! Adds a mount to `/etc/fstab`, with root's own copy of a saved login: a home directory may be missing at boot.
+//! Keeps one line per mount in `/etc/fstab`, with root's own copy of a saved login: a home directory may be missing at
+//! boot.
 //!
-//! The line is written last, after the mount has worked and its top directory is private.
+//! A line is its own if it names that copy. A new line is written last, after the mount has worked and its top directory
+//! is private.
 
 use super::call;
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_base::outln;
 use kfs_base::small_file::{Survives, commit, replace_private};
 use kfs_client::connect::SavedLogin;
 use kfs_config::{Options, kafka_table};
 use kfs_sys::mountinfo::{self, MountEntry, PROBE_TIMEOUT, ProbeResult, probe};
+use kfs_sys::options::MountOptions;
 use kfs_sys::utab;
+use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -19,15 +23,27 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const FSTAB: &str = "/etc/fstab";
-/// The user's uid may differ on their other machines.
-const IDMAP: &str = "idmap=user,";
+/// The machine must boot although Kafka is down. The first needs systemd.
+const AT_BOOT: [&str; 2] = [",noauto,x-systemd.automount", ",bg"];
 
+/// What one of this command's lines says.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Entry {
+    source: String,
+    dir: PathBuf,
+    /// `uid=` and `gid=`, each with its comma.
+    owner: String,
+    /// The path of the login's two files, without their extensions.
+    login: String,
+    /// The user's further options.
+    extra: String,
+}
+
+/// Adds the line, or replaces it. Options and a login that are not given stay.
 pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> {
-    ensure!(rustix::process::geteuid().is_root(), "only root can mount at boot; repeat the command with sudo");
+    require_root()?;
     ensure!(Path::new("/sbin/mount.kfs").exists(), "/sbin/mount.kfs is missing; run the installer of kfs with sudo");
     let owner = adopt_sudo_account()?;
-    let found = SavedLogin::find(&Options { user, ..Options::default() })?;
-    let (saved, config) = found.context("no login is saved; run `kfs login` with your invitation first")?;
     // This does not access an existing mount or automount, which may hang.
     let mounts = mountinfo::read()?;
     let (dir, mounted) = match mountinfo::resolve(dir, &mounts) {
@@ -37,58 +53,148 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
         found => found,
     }
     .with_context(|| format!("cannot create {}", shown(dir)))?;
-
-    let name = format!("/etc/kfs/{}-{:.8}", saved.user, blake3::hash(dir.as_os_str().as_bytes()).to_hex());
-    let (credential, settings) = (format!("{name}.cred"), format!("{name}.toml"));
-    let source = format!("{}@{}", saved.user, config.brokers()?.replace(' ', ""));
-    let mut options =
-        format!("_netdev,nosuid,nodev,allow_other,{IDMAP}{owner}credential={credential},config={settings}");
-    options.extend(extra.map(|extra| format!(",{extra}")));
-    let has_systemd = Path::new("/run/systemd/system").is_dir();
-    // The machine must boot although Kafka is down.
-    let at_boot = format!("{options},{}", if has_systemd { "noauto,x-systemd.automount" } else { "bg" });
-    let line = fstab_line(&source, &dir, &at_boot);
-    let line_of_0_1 = |options: &str| fstab_line(&source, &dir, &at_boot.replacen(IDMAP, options, 1));
-    let lacks_idmap = |entry: &[u8]| entry == line_of_0_1("") || entry == line_of_0_1("share_dirs,");
-    let is_current = |entry: &[u8]| entry == line || entry == line_of_0_1(&format!("share_dirs,{IDMAP}"));
-
-    let mut fstab =
-        File::options().read(true).append(true).create(true).open(FSTAB).context("cannot open /etc/fstab")?;
-    let table = fs::read(FSTAB)?;
-    let existing = table.split(|byte| *byte == b'\n').find(|entry| mountpoint(entry).as_ref() == Some(&dir));
-    ensure!(
-        existing.is_none_or(|entry| is_current(entry) || lacks_idmap(entry)),
-        "{FSTAB} has another line for {}; remove it first",
-        shown(&dir)
-    );
+    let old = Entry::find(&dir)?;
     let is_dead = mounted.as_ref().is_some_and(MountEntry::is_kfs) && probe(&dir, PROBE_TIMEOUT)? == ProbeResult::Dead;
     let is_free = mounted.is_none() || is_dead;
-    ensure!(existing.is_some() || is_free, "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
+    ensure!(old.is_some() || is_free, "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
+    let extra = extra.or(old.as_ref().map(|old| old.extra.as_str())).unwrap_or_default().to_owned();
+    if !is_free {
+        // No trial mount checks them. mount(8) keeps the options that start with `x-` to itself.
+        let checked = Vec::from_iter(extra.split(',').filter(|option| !option.starts_with("x-"))).join(",");
+        MountOptions::parse(checked.as_ref())?;
+    }
 
-    let text = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
-    fs::create_dir_all("/etc/kfs")?;
-    for (file, content) in [(&credential, fs::read(saved.credential())?), (&settings, text.into_bytes())] {
-        replace_private(file.as_ref(), content, Survives::OldOrNew).with_context(|| format!("cannot write {file}"))?;
-    }
-    if let Some(existing) = existing {
-        if lacks_idmap(existing) {
-            replace_line(&table, existing, &line).context("cannot write /etc/fstab")?;
-            reload_units(has_systemd)?;
-            outln!("added idmap=user to the line in {FSTAB}; it applies from the next mount")?;
+    let is_user_given = user.is_some();
+    let (source, login) = match (SavedLogin::find(&Options { user, ..Options::default() })?, &old) {
+        (Some((saved, config)), _) => {
+            let login = format!("/etc/kfs/{}-{}", saved.user, short_hash(&dir));
+            let settings = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
+            fs::create_dir_all("/etc/kfs")?;
+            for (file, content) in login_files(&login).iter().zip([fs::read(saved.credential())?, settings.into()]) {
+                let written = replace_private(file.as_ref(), content, Survives::OldOrNew);
+                written.with_context(|| format!("cannot write {file}"))?;
+            }
+            (format!("{}@{}", saved.user, config.brokers()?.replace(' ', "")), login)
         }
-        if is_dead {
-            mount(&source, &dir, &options)?;
-        }
-        return Ok(outln!("updated {credential} and {settings}; {FSTAB} already mounts {}", shown(&dir))?);
+        // A home directory on kfs hides the saved login.
+        (None, Some(old)) if !is_user_given => (old.source.clone(), old.login.clone()),
+        (None, _) => bail!("no login is saved; run `kfs login` with your invitation first"),
+    };
+    let owner = owner.or(old.as_ref().map(|old| old.owner.clone())).unwrap_or_default();
+    let entry = Entry { source, dir, owner, login, extra };
+    let has_new_login = old.as_ref().is_none_or(|old| old.login != entry.login);
+    if is_free {
+        entry.mount_privately().inspect_err(|_| {
+            if has_new_login {
+                entry.remove_login();
+            }
+        })?;
     }
-    mount_privately(&source, &dir, &options).inspect_err(|_| drop([&credential, &settings].map(fs::remove_file)))?;
-    let separator = if table.is_empty() || table.ends_with(b"\n") { "" } else { "\n" };
-    let written = fstab.write_all(&[separator.as_bytes(), &line, b"\n"].concat()).and_then(|()| fstab.sync_all());
-    written.context("cannot write /etc/fstab")?;
-    reload_units(has_systemd)?;
-    outln!("wrote {credential} and {settings}")?;
-    outln!("mounted {}; its mode 700 keeps other local users out", shown(&dir))?;
-    Ok(outln!("added to {FSTAB}:\n{}", kfs_base::escape::printable(&line))?)
+    write_line(&entry.dir, Some(entry.line()))?;
+    old.iter().filter(|_| has_new_login).for_each(Entry::remove_login);
+    Ok(match is_free {
+        true => outln!("mounted {}; {FSTAB} mounts it at every boot", shown(&entry.dir)),
+        false => outln!("updated the line and the login of {}; they apply from its next mount", shown(&entry.dir)),
+    }?)
+}
+
+pub fn remove(dir: &Path) -> Result<()> {
+    require_root()?;
+    let resolved = mountinfo::resolve(dir, &mountinfo::read()?);
+    let (dir, mounted) = resolved.or_else(|_| std::path::absolute(dir).map(|dir| (dir, None)))?;
+    let entry = Entry::find(&dir)?.with_context(|| format!("{FSTAB} has no line for {}", shown(&dir)))?;
+    if mounted.is_some_and(|mounted| mounted.is_kfs()) {
+        call(Command::new("umount").arg(&dir)).context("nothing was removed; close the programs that use the mount")?;
+    }
+    if has_systemd() {
+        let unit = call(Command::new("systemd-escape").args(["--path", "--suffix=automount"]).arg(&dir))?;
+        call(Command::new("systemctl").args(["stop", &unit]))?;
+    }
+    write_line(&dir, None)?;
+    entry.remove_login();
+    Ok(outln!("unmounted {}, and removed its line from {FSTAB}", shown(&dir))?)
+}
+
+/// The directories whose lines use a copy of this login.
+pub fn boot_mounts(saved: &SavedLogin) -> Vec<PathBuf> {
+    let source = format!("{}@{}", saved.user, saved.brokers.replace(' ', ""));
+    let table = fs::read(FSTAB).unwrap_or_default();
+    let entries = table.split(|byte| *byte == b'\n').filter_map(Entry::parse);
+    entries.filter(|entry| entry.source == source).map(|entry| entry.dir).collect()
+}
+
+impl Entry {
+    /// Fails if someone else has written the directory's line.
+    fn find(dir: &Path) -> Result<Option<Entry>> {
+        let table = read_table()?;
+        let Some(line) = table.split(|byte| *byte == b'\n').find(|line| is_for(line, dir)) else { return Ok(None) };
+        let foreign = || format!("`kfs autostart` has not written the line for {} in {FSTAB}; remove it", shown(dir));
+        Entry::parse(line).with_context(foreign).map(Some)
+    }
+
+    fn parse(line: &[u8]) -> Option<Entry> {
+        let [source, dir, _, options, ..] = &fields(line)[..] else { return None };
+        let (start, rest) = options.to_str()?.split_once("credential=")?;
+        let (login, rest) = rest.split_once(".cred,")?;
+        let rest = rest.strip_prefix(&format!("config={login}.toml"))?;
+        let extra = AT_BOOT.iter().find_map(|end| rest.strip_suffix(end)).unwrap_or(rest);
+        let ids = start.split_inclusive(',').filter(|option| option.starts_with("uid=") || option.starts_with("gid="));
+        let is_own = login.starts_with("/etc/kfs/") && login.ends_with(&short_hash(dir.as_ref()));
+        is_own.then_some(Entry {
+            source: source.to_str()?.to_owned(),
+            dir: dir.into(),
+            owner: ids.collect(),
+            login: login.to_owned(),
+            extra: extra.trim_start_matches(',').to_owned(),
+        })
+    }
+
+    fn options(&self) -> String {
+        let Entry { owner, login, extra, .. } = self;
+        let [credential, settings] = login_files(login);
+        let comma = if extra.is_empty() { "" } else { "," };
+        // The user's uid may differ on their other machines.
+        format!(
+            "_netdev,nosuid,nodev,allow_other,idmap=user,{owner}credential={credential},config={settings}{comma}{extra}"
+        )
+    }
+
+    fn line(&self) -> Vec<u8> {
+        let [with_systemd, without] = AT_BOOT;
+        fstab_line(&self.source, &self.dir, &(self.options() + if has_systemd() { with_systemd } else { without }))
+    }
+
+    fn mount_privately(&self) -> Result<()> {
+        let dir = &self.dir;
+        mount(&self.source, dir, &self.options()).map_err(|error| anyhow!("{error:#}, so {FSTAB} is unchanged"))?;
+        if dir.metadata().is_ok_and(|found| found.mode() & 0o077 == 0) {
+            return Ok(());
+        }
+        let result = fs::set_permissions(dir, Permissions::from_mode(0o700));
+        let result = result.inspect_err(|_| drop(call(Command::new("umount").arg(dir))));
+        result.with_context(|| format!("cannot keep other local users out of {}; omit read-only options", shown(dir)))
+    }
+
+    fn remove_login(&self) {
+        drop(login_files(&self.login).map(fs::remove_file));
+    }
+}
+
+fn login_files(login: &str) -> [String; 2] {
+    [format!("{login}.cred"), format!("{login}.toml")]
+}
+
+fn short_hash(dir: &Path) -> String {
+    format!("{:.8}", blake3::hash(dir.as_os_str().as_bytes()).to_hex())
+}
+
+fn require_root() -> Result<()> {
+    ensure!(rustix::process::geteuid().is_root(), "only root can change {FSTAB}; repeat the command with sudo");
+    Ok(())
+}
+
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
 }
 
 fn fstab_line(source: &str, dir: &Path, options: &str) -> Vec<u8> {
@@ -101,39 +207,54 @@ fn fstab_line(source: &str, dir: &Path, options: &str) -> Vec<u8> {
     line
 }
 
-/// Replaces the file in one step, because the machine may not boot with half of it.
-fn replace_line(table: &[u8], old: &[u8], new: &[u8]) -> std::io::Result<()> {
-    let lines = Vec::from_iter(table.split(|byte| *byte == b'\n').map(|line| if line == old { new } else { line }));
-    let path = fs::canonicalize(FSTAB)?;
-    let permissions = path.metadata()?.permissions();
-    let temporary = path.with_extension("kfs-new");
-    commit(File::create(&temporary)?, &temporary, &path, Survives::New, |file| {
-        file.set_permissions(permissions)?;
-        file.write_all(&lines.join(&b'\n'))
-    })
+fn read_table() -> Result<Vec<u8>> {
+    File::options()
+        .append(true)
+        .create(true)
+        .open(FSTAB)
+        .and_then(|_| fs::read(FSTAB))
+        .context("cannot open /etc/fstab")
 }
 
-fn reload_units(has_systemd: bool) -> Result<()> {
-    if has_systemd {
+/// Sets or removes the directory's line. The file is replaced in one step: the machine may not boot with half of it.
+fn write_line(dir: &Path, line: Option<Vec<u8>>) -> Result<()> {
+    let table = read_table()?;
+    let mut lines = Vec::from_iter(table.split(|byte| *byte == b'\n'));
+    lines.pop_if(|last| last.is_empty());
+    // Mounts below the directory must stay after its line.
+    let old = lines.iter().position(|line| is_for(line, dir));
+    drop(lines.splice(old.map_or(lines.len()..lines.len(), |at| at..at + 1), line.as_deref()));
+    lines.push(b"");
+    let write = || {
+        let path = fs::canonicalize(FSTAB)?;
+        let permissions = path.metadata()?.permissions();
+        let temporary = path.with_extension("kfs-new");
+        commit(File::create(&temporary)?, &temporary, &path, Survives::New, |file| {
+            file.set_permissions(permissions)?;
+            file.write_all(&lines.join(&b'\n'))
+        })
+    };
+    write().context("cannot write /etc/fstab")?;
+    if has_systemd() {
         call(Command::new("systemctl").arg("daemon-reload"))?;
     }
     Ok(())
 }
 
 /// Selects the saved logins of the account that ran sudo, if it has any. Returns the options that make it the owner.
-fn adopt_sudo_account() -> Result<String> {
+fn adopt_sudo_account() -> Result<Option<String>> {
     let Some(uid) = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse::<u32>().ok()) else {
-        return Ok(String::new());
+        return Ok(None);
     };
     let entry = call(Command::new("getent").args(["passwd", &uid.to_string()]))?;
     let [_, _, _, gid, _, home, ..] = Vec::from_iter(entry.split(':'))[..] else {
-        anyhow::bail!("no account has the uid {uid}")
+        bail!("no account has the uid {uid}")
     };
     if Path::new(home).join(".config/kfs/logins").is_dir() {
         // SAFETY: this is the only thread so far.
         unsafe { std::env::set_var("HOME", home) };
     }
-    Ok(format!("uid={uid},gid={gid},"))
+    Ok(Some(format!("uid={uid},gid={gid},")))
 }
 
 fn mount(source: &str, dir: &Path, options: &str) -> Result<()> {
@@ -144,18 +265,32 @@ fn mount(source: &str, dir: &Path, options: &str) -> Result<()> {
     Ok(())
 }
 
-fn mount_privately(source: &str, dir: &Path, options: &str) -> Result<()> {
-    mount(source, dir, options).map_err(|error| anyhow!("{error:#}, so {FSTAB} is unchanged"))?;
-    if dir.metadata().is_ok_and(|found| found.mode() & 0o077 == 0) {
-        return Ok(());
-    }
-    let result = fs::set_permissions(dir, Permissions::from_mode(0o700));
-    let result = result.inspect_err(|_| drop(call(Command::new("umount").arg(dir))));
-    result.with_context(|| format!("cannot keep other local users out of {}; omit read-only options", shown(dir)))
+fn is_for(line: &[u8], dir: &Path) -> bool {
+    fields(line).get(1).is_some_and(|mountpoint| Path::new(mountpoint) == dir)
 }
 
-fn mountpoint(entry: &[u8]) -> Option<PathBuf> {
-    let mut fields = entry.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-    fields.next().filter(|source| !source.starts_with(b"#"))?;
-    Some(mountinfo::unescape(fields.next()?).into())
+/// A comment has none.
+fn fields(line: &[u8]) -> Vec<OsString> {
+    let fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+    fields.take_while(|field| !field.starts_with(b"#")).map(mountinfo::unescape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_lines_are_read_back() {
+        let dir = PathBuf::from("/mnt/my files");
+        let login = format!("/etc/kfs/ann-{}", short_hash(&dir));
+        for extra in ["", "idmap=none,uid=7"] {
+            let (source, owner) = ("ann@kafka:9092".to_owned(), "uid=5,gid=6,".to_owned());
+            let entry = Entry { source, dir: dir.clone(), owner, login: login.clone(), extra: extra.to_owned() };
+            let line = String::from_utf8(entry.line()).unwrap();
+            assert_eq!(Entry::parse(line.replace("idmap=user", "share_dirs").as_bytes()), Some(entry.clone()));
+            assert_eq!(Entry::parse(line.as_bytes()), Some(entry));
+            assert_eq!(Entry::parse(line.replace(&login, "/etc/kfs/ann").as_bytes()), None);
+            assert_eq!(Entry::parse(format!("#{line}").as_bytes()), None);
+        }
+    }
 }

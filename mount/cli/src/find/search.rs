@@ -2,6 +2,7 @@
 
 use super::FindArgs;
 use super::delete::Match;
+use crate::location::Spellings;
 use anyhow::{Context, Result};
 use kfs_base::escape::shown;
 use kfs_engines::remote::place::may_link_to_share;
@@ -16,6 +17,7 @@ const LINKS_PER_BATCH: usize = 1000;
 
 pub struct Search<'a> {
     pub args: &'a FindArgs,
+    pub spellings: &'a Spellings,
     /// The modification time of the file that `--newer` names.
     pub newer: Option<Time>,
     pub now_nanos: i128,
@@ -102,7 +104,7 @@ impl Search<'_> {
         (is_empty || !self.args.empty)
             && self.args.mindepth.is_none_or(|min| depth >= min)
             && self.newer.is_none_or(|time| attr.mtime > time)
-            && self.args.accepts(path, attr, self.now_nanos)
+            && self.args.accepts(&self.spellings.of(path), attr, self.now_nanos)
     }
 }
 

@@ -1,7 +1,7 @@
 //! `kfs snapshot`, and the scope that it shares with `kfs history`.
 
 use crate::connection;
-use crate::location::Location;
+use crate::location::{Intent, Location};
 use crate::terminal::Terminal;
 use anyhow::{Context, ensure};
 use indicatif::BinaryBytes;
@@ -46,7 +46,7 @@ impl Scope {
         if let Some(dir) = stopped.clone() {
             crate::sync::once(dir).context("no snapshot was created, because the folder could not be synced")?;
         }
-        connection::read(if is_change { location.writable()? } else { location }, async |home, paths| {
+        connection::read(if is_change { location.changing(Intent::Change)? } else { location }, async |home, paths| {
             let tree = home.enter(&paths[0]).await?;
             ensure!(
                 self.share.is_none() || tree.root.namespace().is_share(),
@@ -59,7 +59,9 @@ impl Scope {
                     !tree.root.namespace().is_share() || !home.session.shares().await?.iter().any(is_foreign),
                     "permission denied: only the owner of a share can manage its snapshots and history"
                 );
-                kfs_base::errln!("kfs: this applies to {}", scope_name(&tree, &paths[0]).await?);
+                if self.share.is_none() {
+                    check_working_dir(&tree, &paths[0]).await?;
+                }
             }
             if awaits_sync && stopped.is_none() {
                 sync.before_snapshot(&[tree.root_path(&paths[0])?], &Terminal::default()).await?;
@@ -69,9 +71,11 @@ impl Scope {
     }
 }
 
-async fn scope_name(tree: &Tree, path: &OsStr) -> anyhow::Result<String> {
+/// Says so if the working directory selects a share.
+async fn check_working_dir(tree: &Tree, path: &OsStr) -> anyhow::Result<()> {
     if tree.root.namespace().is_share() {
-        return Ok(format!("the share {}", shown(tree.root_path(path)?)));
+        kfs_base::errln!("kfs: this applies to the share {}", shown(tree.root_path(path)?));
+        return Ok(());
     }
     // A share's local copy remains after access has ended. A command run there must not fall back to the user's home.
     ensure!(
@@ -79,7 +83,7 @@ async fn scope_name(tree: &Tree, path: &OsStr) -> anyhow::Result<String> {
         "the remote directory {} does not exist or is no longer shared with you; run this command in another directory",
         shown(path)
     );
-    Ok("all your files in /".to_owned())
+    Ok(())
 }
 
 #[derive(clap::Subcommand)]

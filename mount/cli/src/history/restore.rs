@@ -1,7 +1,7 @@
 //! `kfs restore` and `kfs undelete`.
 
 use crate::connection;
-use crate::location::Location;
+use crate::location::{Intent, Location};
 use crate::terminal::Terminal;
 use anyhow::{Context, Result};
 use kfs_base::consent::can_ask;
@@ -10,11 +10,11 @@ use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_engines::history::before_sharing::{PUBLISHES, list_published};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
-use kfs_engines::history::undelete;
 use kfs_engines::history::when::{self, Moment, version_id};
-use kfs_engines::remote::Tree;
+use kfs_engines::history::{past, undelete};
+use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::report::Reporter;
-use proto::message::{FileKind, When};
+use proto::message::{FileKind, Mark, When};
 use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};
 
@@ -22,8 +22,8 @@ use std::ffi::{OsStr, OsString};
 pub struct RestoreArgs {
     #[command(flatten)]
     access: Access,
-    #[arg(long, value_name = "WHEN", help = when::HELP)]
-    at: Moment,
+    #[arg(long, value_name = "WHEN", help = format!("{} [default: the previous version of a file]", when::HELP))]
+    at: Option<Moment>,
     /// Also delete the files that the directory did not have then.
     #[arg(long)]
     delete: bool,
@@ -46,33 +46,38 @@ pub struct UndeleteArgs {
 }
 
 /// A line of output. It waits until a synced folder has caught up, so that "restored" is true there.
-enum Line {
-    Restored(String),
-    Undo(String),
+struct Line {
+    /// The index of its path.
+    index: usize,
+    restored: String,
+    undo: Option<Mark>,
 }
 
-/// The lines, each with the index of its path.
-type Output = RefCell<Vec<(usize, Line)>>;
+type Output = RefCell<Vec<Line>>;
 
 pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -> Result<()> {
     let location = Location::find(&access, &[path])?;
-    let (location, mode) = if delete { (location.without_fallback(), Mode::Exact) } else { (location, Mode::Replace) };
+    let mode = if delete { Mode::Exact } else { Mode::Replace };
+    let choose = async |home: &Tree, path: &OsStr| match &at {
+        Some(at) => Ok(at.clone()),
+        None => past::previous_moment(home, path).await,
+    };
     if dry_run {
         let sync = location.folder_sync();
         return connection::read(location, async |home, paths| {
             sync.before_reading(paths, &Terminal::default()).await?;
-            print_plan(home, &paths[0], &at, mode).await
+            print_plan(home, &paths[0], &choose(home, &paths[0]).await?, mode).await
         });
     }
     change(location, mode, async |home, paths, output| {
         let path = &paths[0];
         let live = &home.live.enter(path).await?;
+        let at = choose(home.live, path).await?;
         let source = Source::find(home.live, live, path, &at, home.reporter).await?;
         confirm_publishing(live, path, &source, &at, home.reporter).await?;
-        let text = format!("{} from version {}", shown(path), source.describe());
+        let restored = format!("{} from version {}", shown(path), source.describe());
         let undo = restore::run(Target { live, ..home }, path, source, mode).await?;
-        output.borrow_mut().push((0, Line::Restored(text)));
-        output.borrow_mut().extend(undo.map(|undo| (0, Line::Undo(version_id(&undo)))));
+        output.borrow_mut().push(Line { index: 0, restored, undo });
         Ok(())
     })
 }
@@ -80,7 +85,8 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
     let options = undelete::Options { recursive: args.recursive, can_ask: can_ask() };
     change(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, paths, output| {
-        undelete::run(home, paths, options, |index, text| output.borrow_mut().push((index, Line::Restored(text)))).await
+        let add = |index, restored| output.borrow_mut().push(Line { index, restored, undo: None });
+        undelete::run(home, paths, options, add).await
     })
 }
 
@@ -93,7 +99,7 @@ fn change(
     let (leftovers, terminal) = (Leftovers::default(), Terminal::default());
     let (sync, output) = (location.folder_sync(), Output::default());
     let mut is_everywhere = !sync.is_in_folder();
-    let work = async |home: &Tree, paths: &[OsString]| {
+    let work = async |home: &Remote, paths: &[OsString]| {
         match mode {
             Mode::Keep => sync.before_reading(paths, &terminal).await?,
             Mode::Replace | Mode::Exact => sync.before_replacing(paths, &terminal).await?,
@@ -102,13 +108,15 @@ fn change(
         is_everywhere = sync.after_restoring(paths, &terminal).await?;
         Ok(())
     };
-    let result = connection::change_with_cleanup(location, work, async || leftovers.remove(&terminal).await);
+    let clean_up = async || leftovers.remove(&terminal).await;
+    let result = connection::with_cleanup(location.changing(Intent::Change)?, work, clean_up);
     let mut lines = output.take();
-    lines.sort_by_key(|(index, _)| *index);
-    for (_, line) in lines {
-        match line {
-            Line::Restored(text) => outln!("restored {text}{}", if is_everywhere { "" } else { " on the server" })?,
-            Line::Undo(id) => outln!("the state before this restore is version {id}")?,
+    lines.sort_by_key(|line| line.index);
+    let place = if is_everywhere { "" } else { " on the server" };
+    for Line { restored, undo, .. } in lines {
+        outln!("restored {restored}{place}")?;
+        if let Some(undo) = undo {
+            outln!("the state before this restore is version {}", version_id(&undo))?;
         }
     }
     result

@@ -78,9 +78,7 @@ pub fn run(args: HistoryArgs) -> Result<()> {
             change(&scope, async |tree| set_retention(&tree.session, duration, yes).await)
         }
         Some(HistoryCommand::Purge { scope, path: Some(path), yes, .. }) => {
-            // Do not fall back to a path from the remote root. A purged file has no history, so a repeated command
-            // would purge the root's file of the same name.
-            let location = Location::find(&scope.access, &[path])?.without_fallback();
+            let location = Location::find(&scope.access, &[path])?;
             connection::change(location, async |home, paths| purge_path(home, &paths[0], yes).await)
         }
         Some(HistoryCommand::Purge { scope, before, yes, .. }) => {
@@ -192,7 +190,7 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
             quoted(copy)
         );
     }
-    purged.and(listed.map(drop).context("cannot look for editors' swap and backup files; see `kfs ls --deleted`"))
+    purged.and(listed.map(drop).context("cannot look for editors' swap and backup files; see `kfs ls -a --deleted`"))
 }
 
 async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) -> Result<()> {
@@ -225,8 +223,7 @@ async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) ->
         copies.is_empty(),
         "{name} is not fully purged: the chunks of {copies} hold parts that were edited out; {advice}"
     );
-    kfs_base::errln!("kfs: synced folders may still have a copy in .kfs/trash, and so may backups");
-    Ok(outln!("purged the history of {name}")?)
+    Ok(outln!("purged the history of {name}; backups and the .kfs/trash of synced folders may keep a copy")?)
 }
 
 /// Sends a request that deletes history, and explains a refusal.

@@ -6,7 +6,7 @@ use kfs_base::outln;
 use kfs_engines::history::author;
 use kfs_engines::history::versions::{NamedVersion, not_in_history};
 use kfs_engines::history::when::{local_time, version_id};
-use kfs_engines::history::{before_sharing, original};
+use kfs_engines::history::{before_sharing, editor_files, original};
 use kfs_engines::remote::{Pattern, RemoteError, Tree};
 use proto::message::{MarkId, Version, VersionAuthors};
 use std::ffi::OsStr;
@@ -57,7 +57,8 @@ pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> anyhow::
             let all = before_sharing::list_deleted(home, tree, dir.as_os_str()).await?;
             all.into_iter().filter(|(name, _)| pattern.matches(name.as_bytes())).collect()
         }
-        (deleted, _) => deleted?,
+        (deleted, _) if args.format.all || args.format.json => deleted?,
+        (deleted, _) => deleted?.into_iter().filter(|(name, _)| !editor_files::is_transient(name.as_bytes())).collect(),
     };
     let is_before_sharing = |version: &Version| version.attr.ino.namespace() != tree.root.namespace();
     if !args.format.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {

@@ -3,9 +3,11 @@
 use super::from_root;
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{ALIAS, SHARED};
 use kfs_sync::status::SOCKET_FILE;
 use kfs_sync::{Pairing, STATE_DIR};
+use kfs_sys::control;
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -70,7 +72,23 @@ impl Origin {
         }
     }
 
-    pub(super) fn of_real_path(mounts: &[MountEntry], real: &Path) -> Result<Option<(Origin, PathBuf)>> {
+    /// Fails unless `home` is this mount's or folder's. A saved login may lead to another cluster's user of that name.
+    pub fn check_account(&self, home: &Tree) -> Result<()> {
+        let (fingerprint, advice) = match self {
+            Origin::Mount(mount) => (Some(control::connect_to(mount)?.user()?.fingerprint), ""),
+            Origin::Folder { pairing, .. } => {
+                (pairing.fingerprint.clone(), ", or restart its sync if your password was reset")
+            }
+        };
+        ensure!(
+            fingerprint.is_none_or(|known| known == home.session.own_key().fingerprint()),
+            "{} belongs to another account or cluster than your login; log in to that one{advice}",
+            shown(self.dir())
+        );
+        Ok(())
+    }
+
+    fn of_real_path(mounts: &[MountEntry], real: &Path) -> Result<Option<(Origin, PathBuf)>> {
         let nearest = real.ancestors().find_map(|above| mountinfo::at(mounts, above));
         if let Some(mount) = nearest.filter(|mount| mount.is_kfs()) {
             return Ok(path_in_mount(mount, real).map(|remote| (Origin::Mount(mount.clone()), remote)));

@@ -16,6 +16,10 @@ impl WorkingDir {
         self.0.as_deref().unwrap_or(Path::new("/"))
     }
 
+    pub fn is_set(&self) -> bool {
+        self.0.is_some()
+    }
+
     pub fn prompt(&self) -> String {
         self.0.as_ref().map_or("kfs> ".to_owned(), |dir| format!("kfs:{}> ", shown(dir)))
     }
@@ -33,7 +37,7 @@ impl WorkingDir {
         WorkingDir(Some(dir))
     }
 
-    /// Before the first `cd`, a path stays as typed, so that it is refused if it could mean a file in a mount.
+    /// Before the first `cd`, a path stays as typed, and means what it does in other commands.
     pub fn resolve(&self, path: &OsStr) -> OsString {
         if self.0.is_none() || path.is_empty() {
             return path.to_owned();

@@ -3,21 +3,20 @@
 //! A cursor is saved only once Kafka has acknowledged all records before it, so a restart can only repeat records.
 
 use super::{WatchArgs, flatten, open, to_json};
-use crate::connection::{check_paths, with_connection};
-use crate::location::spelling::{self, Intent};
+use crate::connection::with_connection;
+use crate::location::Location;
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kfs_base::escape::{printable, shown};
 use kfs_base::{errln, outln};
-use kfs_client::connect::{Login, load_config};
+use kfs_client::connect::Login;
 use kfs_engines::remote::Remote;
 use kfs_engines::watch::{SavedCursor, Watch, WatchError};
 use kfs_kafka::admin::publisher::Publisher;
 use proto::log::LogError;
 use proto::message::{Change, ChangeKind, FeedCursor};
 use std::convert::Infallible;
-use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
@@ -41,16 +40,15 @@ struct Pipeline<'a> {
     saved: SavedCursor,
 }
 
-pub(super) fn run(args: &WatchArgs, topic: &str) -> Result<()> {
-    let login = Login::from_config(&load_config(&args.access.options())?.for_metadata_only())?;
+pub(super) fn run(args: &WatchArgs, location: &Location, topic: &str) -> Result<()> {
+    let login = Login::from_config(location.config()?)?;
     let mut publisher = Publisher::new(login.kafka.clone(), topic)
         .map_err(|reason| anyhow!("cannot publish to '{}': {reason}", shown(topic)))?;
-    let (config, paths) = (login.connect()?, from_ref(&args.path));
+    let config = login.connect()?;
     publisher.check()?;
     let publisher = Arc::new(Mutex::new(publisher));
     let work = async move |home: &Remote| {
-        // A misread path would disclose the names in another directory.
-        check_paths(home, paths, Intent::Change).await?;
+        location.check(home).await?;
         if home.shares_entry().await?.is_some() && home.enter(&args.path).await?.root == home.root {
             errln!("kfs: any shared folder below {} needs its own publisher", shown(&args.path));
         }
@@ -58,7 +56,7 @@ pub(super) fn run(args: &WatchArgs, topic: &str) -> Result<()> {
         pipeline.run(home).await
     };
     with_connection(async { Ok(Remote::connect(config).await?) }, work, async |home: Remote| home.close().await)
-        .map_err(|error| spelling::explain_missing(error, paths))
+        .map_err(|error| location.explain(error))
 }
 
 impl Pipeline<'_> {

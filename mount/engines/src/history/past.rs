@@ -2,12 +2,12 @@
 
 use super::compare::same_content;
 use super::versions::{NamedVersion, not_in_history};
-use super::when::{Moment, describe, part_name};
+use super::when::{Moment, describe, part_name, version_id};
 use super::{original, snapshots};
 use crate::remote::place::Place;
 use crate::remote::{Tree, names};
-use crate::report::Reporter;
-use anyhow::{Result, bail, ensure};
+use crate::report::{Reporter, Silent};
+use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Attr, FileKind, Mark, When};
@@ -34,8 +34,10 @@ pub async fn open(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment, rep
         Some(found) => found,
         None => select(home, live, paths, at, reporter).await?,
     };
-    let is_before_sharing = live.root.namespace().is_share() && !tree.root.namespace().is_share();
-    reporter.notice(format!("using version {}", original::qualify(describe(&mark), is_before_sharing)));
+    if matches!(at.readings(), [.., When::Time(_)]) {
+        let is_before_sharing = live.root.namespace().is_share() && !tree.root.namespace().is_share();
+        reporter.notice(format!("using version {}", original::qualify(describe(&mark), is_before_sharing)));
+    }
     Ok(tree)
 }
 
@@ -69,6 +71,16 @@ pub async fn previous(
         return Ok(Some(tree.rooted_at(path, version.attr.ino)?));
     }
     Ok(None)
+}
+
+/// The WHEN that selects the [`previous`] version of a file.
+pub async fn previous_moment(home: &Tree, path: &OsStr) -> Result<Moment> {
+    let live = home.enter(path).await?;
+    let tree = previous(home, &live, live.session.mark_now().await?, path, &Silent).await?;
+    let found = tree.and_then(|tree| Some((tree.mark()?, tree.root.namespace() != live.root.namespace())));
+    let (mark, is_before_sharing) =
+        found.with_context(|| format!("history has no earlier version of {}", shown(path)))?;
+    Ok(original::qualify(version_id(&mark), is_before_sharing).into())
 }
 
 /// The tree that held `paths` at WHEN: `live`, or `home` before the folder was shared. A single path follows renames.

@@ -161,10 +161,6 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         batch.original.clone_from(&source.original);
         let top = top_entry(target.live, path, source).await?;
         let existed = top.current.is_some();
-        if mode != Mode::Keep && top.current.as_ref().is_some_and(|current| current.kind == FileKind::Dir) {
-            // Print the undo id now, in case the restore is killed.
-            target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
-        }
         let mut around_folders = batch.restore(vec![top]).await?;
         let failures = Failures::new(target.reporter);
         failures.check(batch.finish())?;

@@ -40,10 +40,7 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
         }
         let path = path_of(share);
         match mark_in_share(tree, session, at, mark).await? {
-            Some(mark) => {
-                add(session, part, mark).await?;
-                reporter.notice(format!("including the share {path}, whose members see the snapshot as {part}"));
-            }
+            Some(mark) => add(session, part, mark).await?,
             None => reporter.notice(format!("warning: omitting the share {path}, which has no version of that time")),
         }
         anyhow::Ok(())

@@ -13,13 +13,12 @@ const SEARCH: u32 = 0o111;
 const PUBLIC: u32 = 0o055;
 const MAX_DEPTH: usize = 2048;
 
-/// Applies the restrictions of the folder's parents to `top`, its attributes. Returns whether the mode or owner
-/// changed.
-pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<bool> {
-    let (before, mut next) = ((top.mode, top.uid), top.parent);
+/// Applies the restrictions of the folder's parents to `top`, its attributes.
+pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<()> {
+    let mut next = top.parent;
     for _ in 0..MAX_DEPTH {
         // Stop at the root, whose restrictions apply to `/Shared` anyway.
-        let Some(ino) = next.filter(|ino| *ino != home.root) else { return Ok((top.mode, top.uid) != before) };
+        let Some(ino) = next.filter(|ino| *ino != home.root) else { return Ok(()) };
         let parent = home.entry(path, Op::View(View::Getattr { ino })).await?;
         narrow(top, &parent)?;
         next = parent.parent;

@@ -45,8 +45,6 @@ struct Folder<'a> {
     linked: BTreeSet<Ino>,
     /// Symlinks whose targets start by leaving the folder.
     outward_links: Vec<PathBuf>,
-    /// The inventory's top has taken on the restrictions of its parents.
-    is_narrowed: bool,
 }
 
 /// Copies the folder into a share and replaces it with a link. Returns the share, and the original tree for
@@ -78,8 +76,7 @@ pub async fn into_share(
     let mut folder = Folder::read(home, Path::new(path), &dir, mark?, reporter).await?;
     folder.preflight(unfinished.is_some(), reporter).await?;
     let share = home.session.account(|it| it.create_share(&name, dir.ino)).await?;
-    let (size, shared) = (BinaryBytes(folder.inventory.usage().bytes), path_of(&share));
-    reporter.notice(format!("copying {} ({size}) to {shared}, without its earlier versions", shown(path)));
+    let shared = path_of(&share);
     let unfinished = format!(
         "{} is not shared yet (run this command again, or delete the copy {shared} with `kfs unshare --delete`)",
         shown(path)
@@ -88,14 +85,6 @@ pub async fn into_share(
     for number in 0..MAX_PASSES {
         tokio::time::sleep(PAUSE * number).await;
         let Err(error) = folder.pass(&share, &entry, reporter).await else {
-            if folder.is_narrowed {
-                reporter.notice(format!(
-                    "{} is below a private directory, so {shared} has mode {:o} to keep other local accounts out; \
-                     members keep their access",
-                    shown(path),
-                    folder.inventory.top.mode
-                ));
-            }
             if let Some(item) = folder.inventory.items().find(|item| item.attr.mode & 0o044 == 0) {
                 let private = shown(folder.path.join(item.path));
                 reporter
@@ -143,7 +132,6 @@ pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, repor
     let (origin, mark) = tokio::join!(origin_of(home, share), home.session.find_mark(When::Now));
     let Some(dir) = origin?.and_then(|origin| origin.parent) else { return Ok(()) };
     mark?;
-    reporter.notice("removing the original files".to_owned());
     original.remove(Some(Relocate::Discard), reporter).await?;
     home.session.request(Op::Delete(Delete::Rmdir { dir, name: moved_name(share.namespace) }), None).await?;
     Ok(home.session.request(Op::Session(SessionOp::Sync), None).await.map(drop)?)
@@ -183,12 +171,12 @@ impl<'a> Folder<'a> {
         let tree = home.at(mark);
         let read_top = async {
             let mut top = tree.entry(path.as_os_str(), Op::View(View::Getattr { ino: dir.ino })).await?;
-            let is_narrowed = privacy::inherit(&tree, path.as_os_str(), &mut top).await?;
-            anyhow::Ok((top, is_narrowed))
+            privacy::inherit(&tree, path.as_os_str(), &mut top).await?;
+            anyhow::Ok(top)
         };
         let listing = Inventory::read(&tree, path, dir.clone(), reporter);
         let (top, inventory, usage) = tokio::join!(read_top, listing, home.session.manage(HistoryRequest::Usage));
-        let (top, is_narrowed) = top?;
+        let top = top?;
         let mut inventory = inventory?;
         inventory.top = top;
         let mut link_counts = BTreeMap::<Ino, u32>::new();
@@ -212,16 +200,7 @@ impl<'a> Folder<'a> {
         let symlinks = inventory.items().filter(|node| node.attr.kind == FileKind::Symlink);
         let outward_links = pipeline(symlinks.map(&check_symlink)).await?.into_iter().flatten().collect();
         let cost = HistoryCost::measure(&home.session, &usage?, &inventory).await?;
-        Ok(Folder {
-            home,
-            path,
-            mark,
-            inventory,
-            cost,
-            linked: link_counts.into_keys().collect(),
-            outward_links,
-            is_narrowed,
-        })
+        Ok(Folder { home, path, mark, inventory, cost, linked: link_counts.into_keys().collect(), outward_links })
     }
 
     async fn check_quota(&self) -> Result<()> {

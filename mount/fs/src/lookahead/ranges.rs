@@ -32,7 +32,7 @@ struct Pattern {
 }
 
 impl Pattern {
-    /// A file that stays open while it is rewritten would collect outdated chunks, so a large spill starts anew.
+    /// Replaces the spill file once it exceeds four times the file's size, because rewrites leave outdated chunks in it.
     fn spill(&self, size: u64) -> Arc<Spill> {
         let mut spill = lock(&self.spill);
         if spill.bytes() / MAX_SPILL_FACTOR > size {

@@ -67,7 +67,7 @@ fn a_damaged_file_is_read_correctly_or_reported() {
 
         let file = root.join(".kfs/status.json");
         damage::for_each(&file, 20, |damage| {
-            let text = status::describe(root, false).unwrap().unwrap();
+            let text = status::read(root).unwrap().unwrap().text(false);
             // A flipped bit can leave a valid report.
             if !matches!(damage, Damage::FlipBit { .. }) {
                 assert_explains(&text, &file, "run kfs sync");

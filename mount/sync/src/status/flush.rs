@@ -92,7 +92,7 @@ mod tests {
             Report { conflicts: one(""), ..clean() },
             Report { differences: one(""), direction: Direction::ReceiveOnly, ..clean() },
         ] {
-            assert!(judge(&report).is_err(), "{}", report.text());
+            assert!(judge(&report).is_err(), "{}", report.text(true));
         }
         assert_eq!(judge(&Report { skipped: one(SPECIAL_FILE), ..clean() }), Ok(()));
         assert_eq!(judge(&Report { differences: one(""), direction: Direction::SendOnly, ..clean() }), Ok(()));

@@ -64,7 +64,7 @@ impl Lag {
             Lag::Busy => format!("the sync of {dir} is behind; wait for it with `kfs flush {word}`"),
             Lag::Held { files } => format!("in {dir}, {}", held_message(*files)),
             Lag::Failed { path, reason } => format!("cannot sync {path} in {dir}: {reason}"),
-            Lag::Omitted { path } => format!("sync leaves out {path}; see .kfsignore and `kfs status {word}`"),
+            Lag::Omitted { path } => format!("sync leaves out {path}; see .kfsignore and `kfs status -v {word}`"),
             Lag::Unknown => format!("many paths in {dir} are not synced; see `kfs status {word}`"),
         }
     }

@@ -86,10 +86,6 @@ pub async fn prepare<'a>(
             false => std::fs::create_dir(dir.join(GIT_MARKER)),
         }
         .with_context(|| format!("cannot create {GIT_MARKER} in {}", shown(dir)))?;
-        monitor.reporter.notice(format!(
-            "created {GIT_MARKER}, so every machine of this folder obeys .gitignore files; warning: kfs 0.1.3 and earlier \
-             do not, and upload what git ignores, so upgrade those machines"
-        ));
     }
     let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
     let is_copy = stored.is_some() && is_copy(&disk, &mut state)?;

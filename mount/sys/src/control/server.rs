@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::{Hello, MountUser, OTHER_RELEASE, Pending, RELEASE, Reply, Request, RunDir, socket_prefix, sockets};
-use crate::socket::{Channel, IDLE_TIMEOUT, Server};
+use crate::socket::{Channel, IDLE_TIMEOUT, MAX_MESSAGE_BYTES, Server};
 
 /// The account of a root mount sends only short requests.
 const MAX_ACCOUNT_REQUEST_BYTES: usize = 4096;
@@ -61,6 +61,11 @@ pub trait Controlled: Send + Sync + 'static {
         None
     }
 
+    /// Whether the account of a root mount may borrow its login.
+    fn lends_to_account(&self) -> bool {
+        false
+    }
+
     /// Serves a command that borrows the mount's login. The default hangs up.
     fn lend(&self, _channel: Channel, _is_change: bool) -> io::Result<()> {
         Ok(())
@@ -94,7 +99,7 @@ impl ControlServer {
         Ok(Self { listener, path, hello, account: None })
     }
 
-    /// Binds a socket for the local account `uid`, which gets neither the mount's login nor its options.
+    /// Binds a socket for the local account `uid`, which does not get the mount's options.
     pub fn bind_for_account(dir: &RunDir, mut hello: Hello, uid: u32) -> io::Result<Self> {
         hello.options.clear();
         let mut server = Self::bind(dir, hello)?;
@@ -143,13 +148,14 @@ fn answer(channel: Channel, is_account: bool, controlled: &dyn Controlled, runti
                 Reply::Flushed(channel.wait_for(runtime, flushing, || {})?)
             }
             Request::User => Reply::User(controlled.user()),
-            Request::Borrow { .. } | Request::Drain if is_account => {
-                return refuse("only root may unmount it or use its login");
+            Request::Drain if is_account => return refuse("only root may unmount it"),
+            Request::Borrow { .. } if is_account && !controlled.lends_to_account() => {
+                return refuse("only root may use its login");
             }
             Request::Borrow { release, .. } if release != RELEASE => return refuse(OTHER_RELEASE),
             Request::Borrow { is_change, .. } => {
                 channel.send(&Reply::Lending)?;
-                return controlled.lend(channel, is_change);
+                return controlled.lend(channel.with_limit(MAX_MESSAGE_BYTES), is_change);
             }
             Request::Drain => {
                 let (sender, mut progress) = mpsc::channel(16);

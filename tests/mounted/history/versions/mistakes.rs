@@ -41,7 +41,7 @@ fn a_members_restore_can_be_repeated_and_undone_whatever_the_limit() {
         for n in 1 2 3; do head -c 500K /dev/urandom > team/$n; done; instant
         for n in 1 2 3; do echo bad > team/$n; done; head -c 1300K /dev/urandom > filler; sync ."#;
     let restore = format!("kfs restore Shared/holder/team --at {}", script(shared(), &owner, damage, &[]).trim());
-    let failure = format!("fails 'quota exceeded' {restore}; grep -oP 'current state as version \\K.*' <<<$said");
+    let failure = format!("fails 'quota exceeded' {restore}; grep -oP '\\S+(?= to go back)' <<<$said");
     let undo = script(shared(), &member, &failure, &[]);
     shared().server_command(&["user", "history", "holder", "--limit", "1K", "--yes"]).finish().unwrap();
     script(shared(), &owner, "rm filler; sync .", &[]);

@@ -1,0 +1,103 @@
+//! Logs a command in: through its mount or running sync where that lends its login, or else by itself.
+
+use super::{Location, Origin, Subject, has_connection_flags};
+use anyhow::{Context, Result, bail};
+use futures_util::future::LocalBoxFuture;
+use kfs_base::escape::{quoted, shown};
+use kfs_client::connect::{Access, Login, SavedLogin, load_config};
+use kfs_client::lending;
+use kfs_config::Config;
+use kfs_engines::remote::Remote;
+use kfs_sys::control::{self, ControlError};
+use kfs_sys::mountinfo::{self, MountEntry};
+use kfs_sys::options::Source;
+use kfs_sys::socket::Channel;
+
+/// The rest of a login.
+pub struct Connecting {
+    pub remote: LocalBoxFuture<'static, Result<Remote>>,
+    /// Completes if the command has lost its only way to the server.
+    pub lost: LocalBoxFuture<'static, anyhow::Error>,
+}
+
+impl Location {
+    /// Does the blocking part of the login, including a password prompt, and returns the rest.
+    pub fn connect(&self) -> Result<Connecting> {
+        match &self.origin {
+            Some(Origin::Mount(mount)) => self.connect_through(mount),
+            Some(Origin::Folder { dir, .. }) => {
+                // A running sync exits if a change removes its root.
+                let Some(channel) = (!self.intent.is_change()).then(|| kfs_sync::status::borrow(dir)).flatten() else {
+                    return log_in(self.config()?);
+                };
+                let dir = dir.clone();
+                self.borrow(channel, move || kfs_sync::status::borrow(&dir))
+            }
+            None => match self.mount_instead_of_login()? {
+                Some(mount) => self.connect_through(&mount),
+                None => log_in(self.config()?),
+            },
+        }
+    }
+
+    /// For a user without a login, the writable mount of the working directory or the home directory. A home on kfs
+    /// hides the login that it was mounted with.
+    fn mount_instead_of_login(&self) -> Result<Option<MountEntry>> {
+        let Config { brokers, credential, user, .. } = self.config()?;
+        if has_connection_flags(&self.access) || brokers.is_some() || credential.is_some() || user.is_some() {
+            return Ok(None);
+        }
+        let dirs = std::env::current_dir().into_iter().chain(std::env::home_dir());
+        let is_usable = |mount: &MountEntry| mount.is_kfs() && mount.options.split(',').all(|option| option != "ro");
+        Ok(dirs.filter_map(|dir| mountinfo::holding(&dir)).find(is_usable))
+    }
+
+    fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {
+        let connection = control::connect_to(mount).context("only the owner of a mount may give local paths in it")?;
+        let dir = mount.mountpoint.clone();
+        if self.subject == Subject::Files && connection.hello().options.contains_key("at") {
+            bail!("the mount on {} shows an earlier state; add --at WHEN, or start the path with /", shown(&dir));
+        }
+        if !connection.hello().is_this_release() {
+            let why = format!("runs another release of kfs until you run `kfs-mount --replace {}`", quoted(&dir));
+            return log_in_as_user_of(mount, &self.access, &why);
+        }
+        let is_change = self.intent.is_change();
+        match connection.into_loan(is_change) {
+            Ok(channel) => self.borrow(channel, move || control::connect_for(&dir).ok()?.into_loan(is_change).ok()),
+            Err(ControlError::Refused { .. }) => log_in_as_user_of(mount, &self.access, "belongs to root"),
+            Err(error) => Err(error).context("cannot use the mount's login; pass --brokers and --user"),
+        }
+    }
+
+    fn borrow(
+        &self,
+        channel: Channel,
+        again: impl Fn() -> Option<Channel> + Send + Sync + 'static,
+    ) -> Result<Connecting> {
+        let (start, lost) = lending::borrow_from(channel, again, self.access.timeout)?;
+        let remote = Box::pin(async { Ok(Remote::connect(start).await?) });
+        Ok(Connecting { remote, lost: Box::pin(async { lost.await.into() }) })
+    }
+}
+
+fn log_in(config: &Config) -> Result<Connecting> {
+    let start = lending::borrow_or_connect(Login::from_config(config)?)?;
+    let remote = Box::pin(async { Ok(Remote::connect(start).await?) });
+    Ok(Connecting { remote, lost: Box::pin(std::future::pending()) })
+}
+
+/// Uses the saved login of the mount's user. `why` completes "the mount on DIR" with the reason why it lends none.
+fn log_in_as_user_of(mount: &MountEntry, flags: &Access, why: &str) -> Result<Connecting> {
+    let user = control::connect_to(mount)?.user()?;
+    let brokers = Source::parse(&mount.source)?.brokers;
+    let Some(saved) = SavedLogin::access_for(&user.name, &user.prefix, &brokers)? else {
+        bail!(
+            "the mount on {} {why}, so this command needs a login of your own; run `kfs login {} --prefix {}`",
+            shown(&mount.mountpoint),
+            quoted(format!("{}@{}", user.name, brokers.join(","))),
+            quoted(&user.prefix)
+        );
+    };
+    log_in(&load_config(&Access { timeout: flags.timeout, ..saved }.options())?)
+}
