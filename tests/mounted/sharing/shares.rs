@@ -5,7 +5,7 @@ use harness::cluster::READY_BOUND;
 use harness::tree::{self, Depth};
 use harness::{Mount, Scratch, run, sh};
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
