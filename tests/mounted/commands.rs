@@ -60,21 +60,24 @@ fn a_script_that_means_the_root_changes_no_other_file() {
     shared().user_add("rooted-other").unwrap();
     let body = r#"
         mkdir -p backup old/data data; echo root | tee lock data/file; echo inner | tee old/{new,a.tmp}; cd old
-        for command in 'rm -f lock' 'mv new lock' 'put new backup/' 'mkdir -p backup/today' 'cp new lock' \
-            'rm --glob *.tmp' "get -rT --delete data $1"; do
+        for command in 'rm -f lock' 'mv /data lock' 'put new backup/' 'mkdir -p backup/today' 'cp /lock lock' \
+            'rm --glob *.tmp' "get -rT --delete data $1" "get -rT --delete . $1"; do
             (set -f; fails 'could start here or at the root' kfs $command)
         done
         fails 'could start here' kfs shell <<<'DELETE lock'
+        touch "$1/data"; fails 'could start here' kfs shell <<<"UPLOAD $1/data data"
         for command in 'put new' 'put new new' 'get new'; do fails 'onto itself' kfs $command; done
         fails 'onto itself' kfs shell <<<'UPLOAD new new'
         fails 'leads out of' kfs rm ../../elsewhere
         fails 'write /old' kfs du "$PWD"
         test "$(cd ..; echo */*)" = 'data/file old/a.tmp old/data old/new'
+        kfs cp new lock; kfs mkdir 'photos [2024]'; kfs share data rooted-other
+        fails 'could start here' env -C data kfs put - dump <new; env -C data kfs put - ./dump <new
 
         export KFS_USER=rooted-other KFS_PASSWORD_FILE=$passwords/rooted-other.password
         kfs put new /lock; grep root ../lock
         fails 'could start here' kfs mv /lock moved
-        kfs mv new ./moved; test -e moved"#;
+        kfs mv new moved; test -e moved"#;
     script(shared(), "rooted", mount.path(), body);
 }
 
@@ -159,7 +162,8 @@ fn a_home_on_kfs_lends_its_login_to_its_owner() {
         as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
         head -c 3M /dev/urandom >file; says current as 54321 kfs versions file
         cd /; as 54321 kfs put - /copy <~/file; as 54321 kfs cat /copy | cmp - ~/file
-        fails 'belongs to root' as 54322 kfs ls /"#;
+        fails 'belongs to root' as 54322 kfs ls /
+        mount -i -o remount,bind,ro ~; fails 'login of your own' as 54321 kfs versions ~/file"#;
     script(shared(), "home-owner", mount.path(), body);
 }
 

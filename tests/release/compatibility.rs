@@ -158,6 +158,59 @@ fn servers_upgrade_one_by_one_under_load() {
 
 #[test]
 #[ignore = "needs the artifacts of .ci/release"]
+fn a_team_upgrades_with_a_share_a_git_project_and_backups() {
+    let mut cluster = cluster_of(released());
+    cluster.add_server().unwrap();
+    cluster.user_add("bob").unwrap();
+    let mount = cluster.mount_with(USER, "timeout=60").unwrap();
+    let home = Scratch::new("team");
+    let step = |cluster: &Cluster, script: &str| {
+        let prelude = r#"
+            set -x; cd "$1"; export GIT_{AUTHOR,COMMITTER}_NAME=a GIT_{AUTHOR,COMMITTER}_EMAIL=a@example.org
+            commit() { echo $1 >>projects/app/code; git -C projects/app add .; git -C projects/app commit -m $1; }
+            as_bob() { kfs "$@" --user bob --password-file "${KFS_CONFIG%/*}/bob.password"; }"#;
+        let shell = cluster.shell(&format!("{prelude}\n{script}")).arg(home.path()).env("MOUNT", mount.path());
+        let shell = shell.env("KFS_USER", USER).env("KFS_PASSWORD_FILE", cluster.password_file(USER));
+        shell.env("DATA", cluster.data()).finish().unwrap();
+    };
+    let sync = |cluster: &Cluster, log: &str| {
+        let mut command = cluster.kfs(USER, &["sync"]).arg(home.join("projects")).command;
+        Process::start("kfs sync", &mut command, &home.join(log)).unwrap()
+    };
+    let before = r#"
+        mkdir "$MOUNT/team"; echo old >"$MOUNT/team/plan"; kfs share "$MOUNT/team" bob --rw
+        git init projects/app; echo .env >projects/app/.gitignore; echo secret >projects/app/.env; commit one
+        kfs sync projects --init /projects --gitignore --once
+        kfs-server backup backups --keep 3 --data "$DATA""#;
+    step(&cluster, before);
+    let mut old_sync = sync(&cluster, "old.log");
+    let mut writer = Writer::start(mount.join("busy"), WRITE_INTERVAL).unwrap();
+
+    for server in [1, 0] {
+        restart(&mut cluster, server, current());
+    }
+    wait_for_agreement(&cluster, MACHINE_VERSION);
+    step(&cluster, r#"commit two; exec 3>>"$MOUNT/open"; kfs-mount --replace "$MOUNT" 3>&-; echo kept >&3"#);
+    assert!(old_sync.stop(READY_BOUND).unwrap().success());
+    let _new_sync = sync(&cluster, "new.log");
+    writer.wait_for_steps(20, READY_BOUND).unwrap();
+    writer.finish().unwrap().verify(&mount.join("busy")).unwrap();
+
+    let after = r#"
+        commit three; kfs flush projects; kfs flush "$MOUNT"; grep kept "$MOUNT/open"
+        kfs sync laptop --init /projects --once
+        git -C laptop/app fsck; test "$(git -C laptop/app log --format=%s | xargs)" = 'three two one'
+        test ! -e laptop/app/.env
+        test ! -L "$MOUNT/team"; echo new | as_bob put - /Shared/alice/team/plan; grep new "$MOUNT/team/plan"
+        kfs restore "$MOUNT/team/plan"; test "$(as_bob cat /Shared/alice/team/plan)" = old
+        kfs-server backup backups --keep 3 --yes --data "$DATA"
+        test "$(ls backups | wc -l)" = 2
+        for backup in backups/*; do kfs-server restore "$backup" --check; done"#;
+    step(&cluster, after);
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
 fn a_postponed_upgrade_can_be_undone() {
     let mut cluster = cluster_of(released());
     cluster.stop_server().unwrap();

@@ -19,7 +19,7 @@ pub(super) enum Command {
         /// Further mount options, such as cache_dir=/var/cache/kfs [default: those of the last run for DIR].
         #[arg(short = 'o', long, value_name = "OPTIONS")]
         options: Option<String>,
-        /// Use the saved login of this kfs user [default: the most recent one].
+        /// Use the saved login of this kfs user [default: that of the last run for DIR, or else the most recent one].
         #[arg(long)]
         user: Option<String>,
         /// Unmount DIR, and remove its line and its copy of the login.

@@ -54,6 +54,8 @@ pub enum Intent {
     Read,
     /// A read that decides which local files are deleted.
     Mirror,
+    /// A read that decides what is published or changed later.
+    Select,
     /// A change that cannot be meant for an existing file, such as `mkdir`.
     Create,
     /// Also purging and sharing.
@@ -190,9 +192,8 @@ impl Location {
     /// Refuses a read-only mount, and makes [`Location::check`] refuse ambiguous arguments.
     pub fn changing(self, intent: Intent) -> Result<Location> {
         if let Some(Origin::Mount(mount)) = &self.origin {
-            let is_read_only = mount.options.split(',').any(|option| option == "ro");
             let dir = shown(&mount.mountpoint);
-            ensure!(!is_read_only, "the mount on {dir} is read-only; run this command in a writable mount");
+            ensure!(!mount.is_read_only(), "the mount on {dir} is read-only; run this command in a writable mount");
         }
         Ok(Location { intent, ..self })
     }
@@ -238,9 +239,10 @@ impl Location {
         };
         origin.check_account(home)?;
         if self.subject == Subject::Files && self.intent != Intent::Read {
-            ambiguity::refuse_rooted(home, self.relative(), self.intent, || self.has_other_user(home)).await?;
+            let paths = Vec::from_iter(self.relative());
+            ambiguity::refuse_rooted(home, &paths, self.intent, self.has_other_login(home)).await?;
         }
-        if self.intent.is_change() {
+        if !matches!(self.intent, Intent::Read | Intent::Mirror) {
             let is_local = |path: &&Path| self.subject == Subject::History || path.is_relative();
             renames::check(home, self.given.iter().map(Path::new).filter(is_local)).await?;
         }
@@ -251,12 +253,6 @@ impl Location {
     pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
         let is_explained = self.subject == Subject::Files || has_connection_flags(&self.access);
         if is_explained { explain_missing(error, &self.given) } else { error }
-    }
-
-    /// Whether the user's own login is another user's than `home`.
-    fn has_other_user(&self, home: &Tree) -> bool {
-        let own = kfs_client::connect::load_config_offline(&self.access.options()).ok().and_then(|it| it.user);
-        own.is_some_and(|own| own != home.session.own_key().name.as_str())
     }
 }
 

@@ -67,22 +67,14 @@ impl View {
         Ok((past::enter(home, &paths, at, &Terminal::default()).await?, paths))
     }
 
-    pub fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> anyhow::Result<Location> {
+    fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> anyhow::Result<Location> {
         if self.at.is_some() { Location::find(access, paths) } else { Location::of_files(access, paths, intent) }
     }
 
-    pub fn locate_download(
-        &self,
-        access: &Access,
-        flags: &Flags,
-        sources: &[OsString],
-        to: &OsStr,
-    ) -> anyhow::Result<Location> {
-        let location = self.locate(access, sources, if flags.copy.delete { Intent::Mirror } else { Intent::Read })?;
-        for (source, remote) in location.moved().filter(|_| self.at.is_none()) {
-            flags.refuse_same_file(source, to.as_ref(), remote)?;
-        }
-        Ok(location)
+    /// Refuses to download a current file onto itself.
+    pub fn check_download(&self, location: &Location, flags: &Flags, to: &OsStr) -> anyhow::Result<()> {
+        let mut current = location.moved().filter(|_| self.at.is_none());
+        current.try_for_each(|(source, remote)| flags.refuse_same_file(source, to.as_ref(), remote))
     }
 
     /// Runs `work` on the tree as it is now or at WHEN, with the remote paths that the arguments match.
@@ -187,7 +179,8 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
 
 pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {
     let (sources, to) = args.split()?;
-    let location = view.locate_download(&args.access, &args.flags, sources, to)?;
+    let location = view.locate(&args.access, sources, args.flags.download_intent())?;
+    view.check_download(&location, &args.flags, to)?;
     let config = location.usable_config()?;
     view.read_content(location, async |tree, paths| {
         transfer::download(tree, &args.flags, paths, to, config.as_ref()).await

@@ -96,7 +96,7 @@ impl Shell<'_> {
             Command::Put(args) => self.put(&args).await,
             Command::Ls(WithAt { args: LsArgs { format, paths }, view }) => {
                 let paths = self.resolve(&if paths.is_empty() { vec![self.here()] } else { paths });
-                let location = view.locate(self.access, &paths, Intent::Read)?;
+                let location = Location::of_files(self.access, &paths, Intent::Read)?;
                 let (tree, paths) = self.find(&location, &view).await?;
                 list::ls(&tree, &paths, format, &location.spellings()).await
             }
@@ -104,7 +104,8 @@ impl Shell<'_> {
                 let (typed, to) = flags.copy.split(&paths, Some("."))?;
                 refuse_standard_input("get", flags.copy.inputs())?;
                 let to = &expand_home(to);
-                let location = view.locate_download(self.access, &flags, &self.resolve(typed), to)?;
+                let location = Location::of_files(self.access, &self.resolve(typed), flags.download_intent())?;
+                view.check_download(&location, &flags, to)?;
                 let (tree, sources) = self.find(&location, &view).await?;
                 download(&tree, &flags, &sources, to, Some(self.config)).await
             }
@@ -112,8 +113,7 @@ impl Shell<'_> {
     }
 
     async fn cd(&mut self, path: &OsStr) -> Result<()> {
-        // Checked like a change, because it decides what later changes apply to.
-        let dir = self.dir.join(&self.checked(path, Intent::Change).await?);
+        let dir = self.dir.join(&self.checked(path, Intent::Select).await?);
         match self.remote.kind_at(dir.path().as_os_str()).await? {
             Some(FileKind::Dir) => self.dir = dir,
             Some(_) => bail!("cd: {} is not a directory", shown(dir.path())),
@@ -151,7 +151,7 @@ impl Shell<'_> {
         match command {
             PlainCommand::Upload { file, name } => {
                 let file = Path::new(&file);
-                let is_same = file == Path::new(&name);
+                let is_same = file.ends_with(&name);
                 let name =
                     self.checked_copy(&name, if is_same { Intent::Create } else { Intent::Change }, file).await?;
                 ensure!(file.exists(), "UPLOAD: there is no local file {}", shown(file));

@@ -5,7 +5,7 @@ pub(super) mod folders;
 mod turn;
 
 use super::terminal::Terminal;
-use crate::location::{Intent, Location};
+use crate::location::{Intent, Location, from_root};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
@@ -150,9 +150,18 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         kfs_base::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
-    let location = Location::of_files(&args.access, args.init.as_slice(), Intent::Mirror)?;
-    let location = if location.is_local() || args.dry_run { location } else { location.changing(Intent::Change)? };
+    let location = Location::of_files(&args.access, args.init.as_slice(), Intent::Select)?;
     let init = location.paths().first().cloned();
+    if let Some((old, new)) = stored.as_ref().zip(init.as_ref())
+        && from_root(&old.remote) != from_root(new)
+    {
+        kfs_base::errln!(
+            "kfs: {} was paired with {}, and is merged with {}",
+            shown(&dir),
+            shown(&old.remote),
+            shown(new)
+        );
+    }
     let mut pairing = Pairing::update(stored, init.as_deref(), &args.access).with_context(|| {
         format!("{} is not a synced folder; mount its disk, or pair it with --init REMOTE", shown(&dir))
     })?;

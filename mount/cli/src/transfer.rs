@@ -152,6 +152,10 @@ pub(super) async fn download(
 }
 
 impl Flags {
+    pub fn download_intent(&self) -> Intent {
+        if self.copy.delete { Intent::Mirror } else { Intent::Read }
+    }
+
     /// [`refuse_same_file`] for a target that may be a directory.
     pub fn refuse_same_file(&self, source: &Path, to: &Path, remote: &Path) -> Result<()> {
         if let Some(name) = source.file_name().filter(|_| self.copy.target() != TargetMode::Exact) {

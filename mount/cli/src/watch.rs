@@ -48,7 +48,7 @@ pub(super) struct WatchArgs {
 
 pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
     // A misread path would publish the names in another directory.
-    let intent = if args.publish.is_some() { Intent::Change } else { Intent::Read };
+    let intent = if args.publish.is_some() { Intent::Select } else { Intent::Read };
     let location = Location::of_files(&args.access, from_ref(&args.path), intent)?.tuned(Config::for_metadata_only)?;
     args.path.clone_from(&location.paths()[0]);
     match &args.publish {

@@ -153,8 +153,7 @@ impl Mounted {
             budget: self.budget.clone(),
             losses: self.losses.clone(),
             host,
-            lends_to_account: options.idmap_user == Some(true)
-                && !options.is_read_only()
+            is_account_owner: options.idmap_user == Some(true)
                 && options.at.is_none()
                 && remote_root(source) == Path::new("/"),
             serving,
@@ -434,7 +433,7 @@ struct Control {
     losses: Arc<LossFinder>,
     host: Arc<Host>,
     /// The account in `uid=` owns every file of the user's whole home.
-    lends_to_account: bool,
+    is_account_owner: bool,
     /// This thread ends when the kernel releases the filesystem.
     serving: JoinHandle<()>,
 }
@@ -513,7 +512,9 @@ impl Controlled for Control {
     }
 
     fn lends_to_account(&self) -> bool {
-        self.lends_to_account
+        // A remount can make the mount read-only.
+        let mounts = kfs_sys::mountinfo::read().unwrap_or_default();
+        self.is_account_owner && self.identity.find(&mounts).is_some_and(|entry| !entry.is_read_only())
     }
 
     fn lend(&self, channel: Channel, is_change: bool) -> std::io::Result<()> {

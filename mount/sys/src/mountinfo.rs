@@ -50,6 +50,10 @@ impl MountEntry {
         self.super_options.split(',').find_map(|option| option.strip_prefix("user_id=")?.parse().ok())
     }
 
+    pub fn is_read_only(&self) -> bool {
+        self.options.split(',').any(|option| option == "ro")
+    }
+
     pub fn is_kfs(&self) -> bool {
         self.fstype == FSTYPE
     }

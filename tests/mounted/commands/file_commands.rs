@@ -31,7 +31,7 @@ fn cp_copies_whole_files_or_changes_nothing() {
         fails 'same target' k cp '/?/file' /new; fails '-r copies' k cp /a /c; test ! -e c
         fails 'is a directory' k cp -T /a/file /team; fails 'not a directory' k cp -rT /a /b/file
         fails 'no such directory' k cp /a/file /b/file/
-        fails 'could start here' login env -C $PWD/a kfs cp file team"#;
+        fails 'could start here' login env -C $PWD/a kfs cp /a/file team"#;
     run(&owner, body);
     let body = r#"team=/Shared/cpowner/team; k cp $team/a/file /; is one cat file
         fails 'denied|read-only' k cp /file $team; fails 'denied|read-only' k rm -f $team/a/file

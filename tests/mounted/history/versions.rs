@@ -105,7 +105,7 @@ fn bad_requests_are_explained_and_change_nothing() {
 fn only_the_mounts_owner_may_use_its_login() {
     shared().user_add("lender").unwrap();
     let mount = shared().mount_for_all("lender", "allow_other").unwrap();
-    let body = "echo x > f; fails 'only the owner' setpriv --reuid 65534 --regid 65534 --clear-groups kfs versions f";
+    let body = "echo x > f; fails 'belongs to root' setpriv --reuid 65534 --regid 65534 --clear-groups kfs versions f";
     script(shared(), &mount, body, &[]);
 }
 

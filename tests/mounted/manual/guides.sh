@@ -135,6 +135,21 @@ test_boot_guide() {
     if HOME=/mnt/home kfs logout; then exit 1; fi
     umount /mnt/files
 
+    # A home directory hides its own login, and a new login reaches a running mount.
+    export SUDO_UID=$(id -u alice)
+    kfs autostart mount /mnt/home
+    kfs autostart mount /mnt/home -o noatime
+    [[ $(grep -c ' /mnt/home .*nonempty.*noatime' /etc/fstab) = 1 && $(cd /mnt/home && cat note) = mine ]]
+    kfs autostart mount /mnt/home --remove
+    mount /mnt/files
+    HOME=/mnt/home kfs logout --yes
+    HOME=/mnt/home kfs login carol.kfs
+    kfs autostart mount /mnt/files
+    echo again >/mnt/files/again
+    kfs flush /mnt/files
+    umount /mnt/files
+    unset SUDO_UID
+
     rm -r /mnt/home carol.kfs
     mount /mnt/files
     soon mountpoint /mnt/files
@@ -143,8 +158,9 @@ test_boot_guide() {
     # Options and the login stay unless they are given.
     if kfs autostart mount /mnt/files -o misspelt; then exit 1; fi
     kfs autostart mount /mnt/files -o noatime
-    kfs autostart mount /mnt/files
+    SUDO_UID=0 kfs autostart mount /mnt/files
     [[ $(grep -c "uid=$(id -u alice),.*noatime" /etc/fstab) = 1 && $(grep -c '^carol@' /etc/fstab) = 1 ]]
+    if kfs autostart mount /mnt/files -o cache_dir=relative; then exit 1; fi
     guide '^Remove'
     [[ $(</etc/fstab) = '# a last line without an end' && -z $(ls /mnt/files) && -z $(find /etc/kfs -name 'carol-*') ]]
 }

@@ -19,6 +19,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -33,17 +34,19 @@ struct Entry {
     dir: PathBuf,
     /// `uid=` and `gid=`, each with its comma.
     owner: String,
+    /// The mount may hide what the directory contains. It cannot start without that, so it outlasts other options.
+    is_nonempty: bool,
     /// The path of the login's two files, without their extensions.
     login: String,
     /// The user's further options.
     extra: String,
 }
 
-/// Adds the line, or replaces it. Options and a login that are not given stay.
+/// Adds the line, or replaces it. Its owner stays, and so do its options and its user unless they are given.
 pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> {
     require_root()?;
     ensure!(Path::new("/sbin/mount.kfs").exists(), "/sbin/mount.kfs is missing; run the installer of kfs with sudo");
-    let owner = adopt_sudo_account()?;
+    let (owner, home) = adopt_sudo_account()?;
     // This does not access an existing mount or automount, which may hang.
     let mounts = mountinfo::read()?;
     let (dir, mounted) = match mountinfo::resolve(dir, &mounts) {
@@ -58,13 +61,22 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let is_free = mounted.is_none() || is_dead;
     ensure!(old.is_some() || is_free, "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
     let extra = extra.or(old.as_ref().map(|old| old.extra.as_str())).unwrap_or_default().to_owned();
-    if !is_free {
-        // No trial mount checks them. mount(8) keeps the options that start with `x-` to itself.
-        let checked = Vec::from_iter(extra.split(',').filter(|option| !option.starts_with("x-"))).join(",");
-        MountOptions::parse(checked.as_ref())?;
-    }
+    // mount(8) keeps the options that start with `x-` to itself.
+    let checked = Vec::from_iter(extra.split(',').filter(|option| !option.starts_with("x-"))).join(",");
+    MountOptions::parse(checked.as_ref())?;
+    let mut cache_dirs = extra.split(',').filter_map(|option| option.strip_prefix("cache_dir="));
+    ensure!(
+        cache_dirs.all(|dir| dir.trim_start_matches('"').starts_with('/')),
+        "cache_dir is relative; give its full path"
+    );
+    let is_nonempty = old.as_ref().is_some_and(|old| old.is_nonempty) || home.as_ref() == Some(&dir);
 
-    let is_user_given = user.is_some();
+    let old_user = old.as_ref().and_then(|old| Some(old.source.split_once('@')?.0.to_owned()));
+    let user = user.or(old_user.clone());
+    let has_same_user = user == old_user;
+    ensure!(has_same_user || is_free, "{} is mounted for another user; add --remove first", shown(&dir));
+    let credential = |entry: &Entry| fs::read(&login_files(&entry.login)[0]).ok();
+    let old_credential = old.as_ref().and_then(credential);
     let (source, login) = match (SavedLogin::find(&Options { user, ..Options::default() })?, &old) {
         (Some((saved, config)), _) => {
             let login = format!("/etc/kfs/{}-{}", saved.user, short_hash(&dir));
@@ -77,11 +89,11 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
             (format!("{}@{}", saved.user, config.brokers()?.replace(' ', "")), login)
         }
         // A home directory on kfs hides the saved login.
-        (None, Some(old)) if !is_user_given => (old.source.clone(), old.login.clone()),
+        (None, Some(old)) if has_same_user => (old.source.clone(), old.login.clone()),
         (None, _) => bail!("no login is saved; run `kfs login` with your invitation first"),
     };
-    let owner = owner.or(old.as_ref().map(|old| old.owner.clone())).unwrap_or_default();
-    let entry = Entry { source, dir, owner, login, extra };
+    let owner = old.as_ref().map_or(owner, |old| old.owner.clone());
+    let entry = Entry { source, dir, owner, is_nonempty, login, extra };
     let has_new_login = old.as_ref().is_none_or(|old| old.login != entry.login);
     if is_free {
         entry.mount_privately().inspect_err(|_| {
@@ -92,9 +104,15 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     }
     write_line(&entry.dir, Some(entry.line()))?;
     old.iter().filter(|_| has_new_login).for_each(Entry::remove_login);
+    if !is_free && mounted.is_some_and(|mounted| mounted.is_kfs()) && credential(&entry) != old_credential {
+        // The running mount may have a revoked login.
+        let mut replace = Command::new(std::env::current_exe()?);
+        replace.arg0("kfs-mount").env_remove("HOME").arg("--replace").arg(&entry.dir);
+        ensure!(replace.status()?.success(), "the new login applies only from the next mount");
+    }
     Ok(match is_free {
         true => outln!("mounted {}; {FSTAB} mounts it at every boot", shown(&entry.dir)),
-        false => outln!("updated the line and the login of {}; they apply from its next mount", shown(&entry.dir)),
+        false => outln!("updated the line of {}; new options apply from its next mount", shown(&entry.dir)),
     }?)
 }
 
@@ -144,6 +162,7 @@ impl Entry {
             source: source.to_str()?.to_owned(),
             dir: dir.into(),
             owner: ids.collect(),
+            is_nonempty: options.to_str()?.split(',').any(|option| option == "nonempty"),
             login: login.to_owned(),
             extra: extra.trim_start_matches(',').to_owned(),
         })
@@ -153,9 +172,10 @@ impl Entry {
         let Entry { owner, login, extra, .. } = self;
         let [credential, settings] = login_files(login);
         let comma = if extra.is_empty() { "" } else { "," };
+        let nonempty = if self.is_nonempty { "nonempty," } else { "" };
         // The user's uid may differ on their other machines.
         format!(
-            "_netdev,nosuid,nodev,allow_other,idmap=user,{owner}credential={credential},config={settings}{comma}{extra}"
+            "_netdev,nosuid,nodev,allow_other,idmap=user,{nonempty}{owner}credential={credential},config={settings}{comma}{extra}"
         )
     }
 
@@ -241,10 +261,11 @@ fn write_line(dir: &Path, line: Option<Vec<u8>>) -> Result<()> {
     Ok(())
 }
 
-/// Selects the saved logins of the account that ran sudo, if it has any. Returns the options that make it the owner.
-fn adopt_sudo_account() -> Result<Option<String>> {
+/// Selects the saved logins of the account that ran sudo, if it has any. Returns the options that make it the owner,
+/// and its home directory.
+fn adopt_sudo_account() -> Result<(String, Option<PathBuf>)> {
     let Some(uid) = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse::<u32>().ok()) else {
-        return Ok(None);
+        return Ok((String::new(), None));
     };
     let entry = call(Command::new("getent").args(["passwd", &uid.to_string()]))?;
     let [_, _, _, gid, _, home, ..] = Vec::from_iter(entry.split(':'))[..] else {
@@ -254,7 +275,7 @@ fn adopt_sudo_account() -> Result<Option<String>> {
         // SAFETY: this is the only thread so far.
         unsafe { std::env::set_var("HOME", home) };
     }
-    Ok(Some(format!("uid={uid},gid={gid},")))
+    Ok((format!("uid={uid},gid={gid},"), Some(home.into())))
 }
 
 fn mount(source: &str, dir: &Path, options: &str) -> Result<()> {
@@ -285,7 +306,14 @@ mod tests {
         let login = format!("/etc/kfs/ann-{}", short_hash(&dir));
         for extra in ["", "idmap=none,uid=7"] {
             let (source, owner) = ("ann@kafka:9092".to_owned(), "uid=5,gid=6,".to_owned());
-            let entry = Entry { source, dir: dir.clone(), owner, login: login.clone(), extra: extra.to_owned() };
+            let entry = Entry {
+                source,
+                dir: dir.clone(),
+                owner,
+                is_nonempty: extra.is_empty(),
+                login: login.clone(),
+                extra: extra.to_owned(),
+            };
             let line = String::from_utf8(entry.line()).unwrap();
             assert_eq!(Entry::parse(line.replace("idmap=user", "share_dirs").as_bytes()), Some(entry.clone()));
             assert_eq!(Entry::parse(line.as_bytes()), Some(entry));

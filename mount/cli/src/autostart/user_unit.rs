@@ -7,7 +7,7 @@ use super::call;
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::outln;
-use kfs_client::connect::logins_dir;
+use kfs_client::connect::{Access, load_config, logins_dir};
 use kfs_sync::Pairing;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -31,7 +31,14 @@ pub fn add(dir: &Path, init: Option<OsString>) -> Result<()> {
     if let Some(remote) = init {
         unit.while_stopped(|| crate::sync::pair(dir.to_owned(), remote))?;
     }
-    ensure!(Pairing::load(dir)?.is_some(), "{} is not a synced folder; add --init REMOTE to pair it", shown(dir));
+    let pairing = Pairing::load(dir)?;
+    let pairing =
+        pairing.with_context(|| format!("{} is not a synced folder; add --init REMOTE to pair it", shown(dir)))?;
+    let config = load_config(&pairing.access(&Access::default()).options())?;
+    ensure!(
+        config.credential.is_some() || config.password_file.is_some(),
+        "the unit would have no login; run `kfs login`"
+    );
     unit.while_stopped(|| unit.write())?;
     // The full path reaches a manager that has another XDG_CONFIG_HOME.
     systemctl(&["enable", "--force", "--now"], &unit.file)?;

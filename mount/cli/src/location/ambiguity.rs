@@ -1,13 +1,13 @@
 //! Refuses a change to a relative path that the user may have meant from the other starting point.
 
 use super::{Intent, Origin, from_root};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kfs_base::consent::can_ask;
 use kfs_base::escape::{quoted, shown};
 use kfs_engines::arguments::JOBS_IN_FLIGHT;
 use kfs_engines::remote::{Advised, Pattern, RemoteError, Tree};
 use kfs_sys::mountinfo;
-use std::cell::LazyCell;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Component, Path};
@@ -20,7 +20,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// For paths that start at the root: refuses one under which the shell sees another file of a mount or synced folder.
 pub async fn refuse_local(paths: impl Iterator<Item = &Path>, intent: Intent) -> Result<()> {
     let mut paths = paths.peekable();
-    if !intent.is_change() || paths.peek().is_none() {
+    if matches!(intent, Intent::Read | Intent::Mirror) || paths.peek().is_none() {
         return Ok(());
     }
     let mounts = mountinfo::read().context("cannot read the mount table")?;
@@ -43,29 +43,35 @@ pub async fn refuse_local(paths: impl Iterator<Item = &Path>, intent: Intent) ->
     Ok(())
 }
 
-/// For paths that start at the working directory: refuses one that a script may mean from the root, as it was up to
-/// 0.1.5. Those releases refused a change to what the shell sees, so no script names that.
-pub async fn refuse_rooted(
-    home: &Tree,
-    paths: impl Iterator<Item = (&Path, &Path)>,
-    intent: Intent,
-    has_other_user: impl FnOnce() -> bool,
-) -> Result<()> {
-    let has_other_user = LazyCell::new(has_other_user);
-    let check = async |(given, remote): (&Path, &Path)| {
-        if starts_with_dot(given) || intent != Intent::Mirror && is_seen_by_shell(given).await? {
+/// For arguments that start at the working directory, each with its remote path: refuses one that a script may mean
+/// from the root of its own login, as it was up to 0.1.5.
+pub async fn refuse_rooted(home: &Tree, paths: &[(&Path, &Path)], intent: Intent, has_other_login: bool) -> Result<()> {
+    // Those releases refused these commands, so they come from no such script.
+    for (given, _) in paths.iter().filter(|_| intent != Intent::Mirror) {
+        if starts_with_dot(given) || intent != Intent::Create && is_seen_by_shell(given).await? {
             return Ok(());
         }
-        let first = from_root(given.iter().next().unwrap_or_default());
-        let is_pattern = Pattern::base_dir(given.as_os_str()).is_some();
-        if *has_other_user || given != remote && (is_pattern || home.kind_at(first.as_os_str()).await?.is_some()) {
-            bail!(
-                "nothing was changed: {} could start here or at the root of your login; write {} or {}",
-                quoted(given),
-                quoted(Path::new(".").join(given)),
-                quoted(Path::new("/").join(given))
-            );
-        }
+    }
+    let is_ambiguous = async |given: &Path, remote: &Path| {
+        let first = given.components().find(|part| matches!(part, Component::Normal(_)));
+        let is_pattern = intent != Intent::Create && Pattern::base_dir(given.as_os_str()).is_some();
+        // A script's private file must not reach members.
+        let is_unattended = intent == Intent::Change && !can_ask();
+        anyhow::Ok(
+            is_pattern
+                || home.kind_at(first.map_or("/".as_ref(), Component::as_os_str)).await?.is_some()
+                || is_unattended && home.enter(remote.as_os_str()).await.is_ok_and(|tree| tree.root != home.root),
+        )
+    };
+    let check = async |&(given, remote): &(&Path, &Path)| {
+        let here = if intent == Intent::Mirror { from_root(remote) } else { Path::new(".").join(given) };
+        ensure!(
+            !has_other_login && (given == remote || !is_ambiguous(given, remote).await?),
+            "nothing was changed: {} could start here or at the root of your login; write {} or {}",
+            quoted(given),
+            quoted(here),
+            quoted(Path::new("/").join(given))
+        );
         Ok(())
     };
     stream::iter(paths).map(&check).buffered(JOBS_IN_FLIGHT).try_collect().await

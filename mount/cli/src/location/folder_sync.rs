@@ -70,7 +70,10 @@ impl FolderSync {
         let Some(lag) = lag else { return Ok(true) };
         let message = format!("the folder may lack what was restored: {}", lag.describe(&self.dir));
         ensure!(!lag.is_stuck(), message);
-        reporter.notice(format!("warning: {message}"));
+        // The wait before the restore has warned of a stopped sync.
+        if !matches!(lag, Lag::Stopped { .. }) {
+            reporter.notice(format!("warning: {message}"));
+        }
         Ok(false)
     }
 

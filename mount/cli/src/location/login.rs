@@ -4,14 +4,15 @@ use super::{Location, Origin, Subject, has_connection_flags};
 use anyhow::{Context, Result, bail};
 use futures_util::future::LocalBoxFuture;
 use kfs_base::escape::{quoted, shown};
-use kfs_client::connect::{Access, Login, SavedLogin, load_config};
+use kfs_client::connect::{Access, Login, SavedLogin, load_config, load_config_offline};
 use kfs_client::lending;
 use kfs_config::Config;
-use kfs_engines::remote::Remote;
+use kfs_engines::remote::{Remote, Tree};
 use kfs_sys::control::{self, ControlError};
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
 use kfs_sys::socket::Channel;
+use proto::login::DeviceCredential;
 
 /// The rest of a login.
 pub struct Connecting {
@@ -48,12 +49,23 @@ impl Location {
             return Ok(None);
         }
         let dirs = std::env::current_dir().into_iter().chain(std::env::home_dir());
-        let is_usable = |mount: &MountEntry| mount.is_kfs() && mount.options.split(',').all(|option| option != "ro");
+        let is_usable = |mount: &MountEntry| mount.is_kfs() && !mount.is_read_only();
         Ok(dirs.filter_map(|dir| mountinfo::holding(&dir)).find(is_usable))
     }
 
+    /// Whether the user's own login names another user or cluster than `home`.
+    pub(super) fn has_other_login(&self, home: &Tree) -> bool {
+        let Ok(own) = load_config_offline(&self.access.options()) else { return false };
+        let device = own.credential.as_deref().and_then(|file| DeviceCredential::read(file).ok());
+        let Some(brokers) = own.brokers.or_else(|| device.as_ref()?.brokers.clone()) else { return false };
+        let user = own.user.or_else(|| Some(device?.user.clone()));
+        let used = home.session.client().status();
+        let is_used = |broker: &str| used.brokers.split(',').any(|other| other.trim() == broker.trim());
+        user.is_some_and(|user| user != used.user) || own.prefix != used.prefix || !brokers.split(',').any(is_used)
+    }
+
     fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {
-        let connection = control::connect_to(mount).context("only the owner of a mount may give local paths in it")?;
+        let connection = control::connect_to(mount).context("cannot use the mount's login")?;
         let dir = mount.mountpoint.clone();
         if self.subject == Subject::Files && connection.hello().options.contains_key("at") {
             bail!("the mount on {} shows an earlier state; add --at WHEN, or start the path with /", shown(&dir));

@@ -27,7 +27,7 @@ pub async fn check(home: &Tree, paths: impl IntoIterator<Item = &Path>) -> Resul
             // The kernel keeps the old path of a working directory that another client has renamed.
             Origin::Mount(_) => (
                 path.is_absolute() || working_dir.as_deref().is_some_and(is_working_dir),
-                "another client has moved or replaced your working directory; enter it again by its full path"
+                "your working directory was moved, replaced or mounted over; enter it again by its full path"
                     .to_owned(),
             ),
             Origin::Folder { dir, pairing } => (

@@ -76,7 +76,9 @@ impl Summary {
         let has_faults = status.kafka["faults"].as_array().is_some_and(|faults| !faults.is_empty());
         let faults = has_faults.then(|| "Kafka reports faults".to_owned());
         let reconnect = match status.login_refused {
-            true => "Run `kfs login`, and then `kfs-mount --replace` on the mount's directory.",
+            true => {
+                "Run `kfs login`, then `kfs-mount --replace DIR`, or for a boot mount `sudo kfs autostart mount DIR`."
+            }
             false => "Run `kfs doctor` to find out why the connection fails.",
         };
         vec![
@@ -111,7 +113,12 @@ fn pending_text(status: &MountStatus) -> String {
         return "nothing pending".to_owned();
     }
     let oldest = status.client.oldest_unanswered_ms.map(|age| format!(" (the oldest for {:.1} s)", seconds(age)));
-    format!("pending: {requests} requests{}, {} of written content", oldest.unwrap_or_default(), BinaryBytes(bytes))
+    let plural = if requests == 1 { "" } else { "s" };
+    format!(
+        "pending: {requests} request{plural}{}, {} of written content",
+        oldest.unwrap_or_default(),
+        BinaryBytes(bytes)
+    )
 }
 
 fn outage_line(status: &MountStatus) -> Option<String> {

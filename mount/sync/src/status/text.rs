@@ -64,8 +64,11 @@ impl Report {
         lines.extend(self.problem.clone());
         lines.extend(self.warning.clone());
         lines.extend(kfs_client::kafka::status_lines(&self.kafka).map(|line| line.trim_start().to_owned()));
+        // Held deletions are pending too, and their question names them.
+        if self.held_deletions == 0 {
+            lines.extend(self.list_lines("pending", &self.pending));
+        }
         for (title, list) in [
-            ("pending", &self.pending),
             ("conflicts", &self.conflicts),
             ("errors", &self.errors),
             ("skipped", &self.skipped),

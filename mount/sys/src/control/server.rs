@@ -99,9 +99,9 @@ impl ControlServer {
         Ok(Self { listener, path, hello, account: None })
     }
 
-    /// Binds a socket for the local account `uid`, which does not get the mount's options.
+    /// Binds a socket for the local account `uid`, which gets only `at` of the mount's options.
     pub fn bind_for_account(dir: &RunDir, mut hello: Hello, uid: u32) -> io::Result<Self> {
-        hello.options.clear();
+        hello.options.retain(|name, _| name == "at");
         let mut server = Self::bind(dir, hello)?;
         std::os::unix::fs::chown(&server.path, Some(uid), None)?;
         server.account = Some(uid);

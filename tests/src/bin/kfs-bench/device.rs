@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use harness::cluster::Invocation;
 use harness::{Cluster, Mount};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub struct Device {
     user: String,
@@ -27,6 +27,10 @@ impl Device {
         Invocation::from(login).env("XDG_CONFIG_HOME", &home).finish()?;
         let saved = std::fs::read_dir(home.join("kfs/logins"))?.next().context("no login is saved")??;
         Ok(Device { credential: saved.path().join("credential"), ..self })
+    }
+
+    pub fn credential(&self) -> &Path {
+        &self.credential
     }
 
     /// Builds the command `kfs ARGS` with this device's credential.

@@ -15,6 +15,7 @@ mod far;
 mod fleet;
 mod former_names;
 mod growth;
+mod jobs;
 mod large;
 mod peers;
 mod raw;
@@ -54,6 +55,8 @@ struct Args {
 enum Beside {
     /// Everyday tasks at a distance, beside sshfs and scp; about five minutes.
     Distant(peers::distant::DistantArgs),
+    /// Small commands at a distance, with their logins, beside ssh and rsync.
+    Jobs(jobs::JobsArgs),
     /// Time and traffic of small edits to large files on a slow link, beside rsync and Syncthing.
     Edits(edits::EditsArgs),
     /// Time and peak memory of the commands that walk a large tree, at a distance.
@@ -153,6 +156,7 @@ fn run(args: &Args) -> Result<()> {
     match &args.beside {
         Some(Beside::Distant(distant)) => peers::distant::measure(distant),
         Some(Beside::Edits(edits)) => edits::measure(edits),
+        Some(Beside::Jobs(jobs)) => jobs::measure(jobs),
         Some(Beside::Trees(trees)) => trees::measure(trees),
         Some(Beside::Peers(peers)) => peers::measure(peers),
         Some(Beside::Overhead(overhead)) => peers::overhead::measure(overhead),
@@ -186,6 +190,7 @@ fn measure_all(all: &AllArgs) -> Result<()> {
         words("distant --socket-buffers -1"),
         words("distant --distance 20 --rate 100"),
         words("distant --rate 8 --photos 16 --photo-size 700 --bulk 8"),
+        words("jobs"),
         words("edits"),
         words("trees"),
         words("overhead"),
