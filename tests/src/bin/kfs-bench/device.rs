@@ -37,6 +37,8 @@ impl Device {
     pub fn kfs(&self, cluster: &Cluster, args: &[&str]) -> Invocation {
         let mut command = cluster.command("kfs");
         command.args(args).arg("--credential").arg(&self.credential);
+        // A helper would serve later commands, also those on the other side of a link.
+        command.env("KFS_LINGER", "0");
         command.into()
     }
 

@@ -80,7 +80,6 @@ impl Client for Kfs<'_> {
         let sample = match task {
             Task::Put => self.run_command(&["put", UPLOAD, "/sent"], self.data)?,
             Task::Get => download(self.data, |dir| self.run_command(&["get", &format!("/{VIDEO}"), VIDEO], dir))?,
-            Task::Ls => self.run_command(&["ls", "/"], self.data)?,
             Task::Mount => {
                 let mut mount = None;
                 let sample = Sample::of(&self.link, || self.mount().map(|started| mount = Some(started)))?;
@@ -135,7 +134,7 @@ impl Client for Ssh<'_> {
         let sample = match task {
             Task::Put => self.scp([UPLOAD, &format!("{remote}/sent")], self.data)?,
             Task::Get => download(self.data, |dir| self.scp([&format!("{remote}/{VIDEO}"), VIDEO], dir))?,
-            Task::Ls | Task::Versions => return Ok(None),
+            Task::Versions => return Ok(None),
             Task::Mount => Sample::of(&self.link, || self.sshfs.mount())?,
             _ => Sample::of_command(&self.link, &mut script(task, self.sshfs.mountpoint(), self.data)?)?,
         };

@@ -62,7 +62,6 @@ pub enum Task {
     Put,
     Get,
     Mount,
-    Ls,
     Versions,
 }
 
@@ -83,7 +82,6 @@ impl Task {
             Task::Put => format!("`kfs put` of {bulk_mib} MiB"),
             Task::Get => format!("`kfs get` of {bulk_mib} MiB"),
             Task::Mount => "mount".into(),
-            Task::Ls => "`kfs ls`".into(),
             Task::Versions => "`kfs versions` in a mount".into(),
         }
     }
@@ -103,7 +101,7 @@ impl Task {
             Task::Write => r#"cp "$1/upload" written; sync written"#,
             Task::Read => "cat video >/dev/null",
             Task::Versions => "kfs versions video",
-            Task::Put | Task::Get | Task::Mount | Task::Ls => return None,
+            Task::Put | Task::Get | Task::Mount => return None,
         })
     }
 
