@@ -371,10 +371,15 @@ restore_without_base() {
     restore_backup
 }
 
+# builds_on BASE BACKUP, whose output is in `report`.
+builds_on() {
+    test "$(jq .run "$2/manifest.json")" = "$(jq '.run + 1' "$1/manifest.json")"
+    test -z "$(grep 'transferring it again' report)"
+}
+
 next_backup() {
     server backup next --from backup --data data 2>&1 | tee -a /dev/stderr >report
-    grep 'reusing the earlier backup' report
-    test -z "$(grep 'transferring that content again' report)"
+    builds_on backup next
     rm -r backup
     server restore next --data next-data
     server check --data next-data
@@ -476,8 +481,9 @@ restore_newest() {
 rotate() {
     local backups=(nightly/*)
     server backup nightly --keep 2 --yes --data data 2>&1 | tee -a /dev/stderr >report
-    grep 'reusing the earlier backup' report
-    test ! -e "${backups[0]}" -a -e "${backups[1]}"
+    test ! -e "${backups[0]}"
+    backups=(nightly/*)
+    builds_on "${backups[@]}"
     for backup in nightly/*; do server restore "$backup" --check; done
 }
 
