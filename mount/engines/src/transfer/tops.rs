@@ -106,15 +106,9 @@ impl Transfer<'_> {
             ensure!(kind == Sources::Dir && may_add_parents, self.missing_parent(&path, kind));
             found.dir = self.create_path(dir_of(&path)).await?.node.as_ref().map(Node::place);
         }
-        let target = |source: &Source| self.target_of(&source.path, &path, inside);
+        let target = |source: &Source| target_of(&source.path, &path, inside);
         let pairs = sources.iter().map(|source| (source.clone(), target(source))).collect();
         Ok((self.tops(pairs, BTreeMap::from([(path.clone(), found)])).await?, inside))
-    }
-
-    fn target_of(&self, source: &Path, to: &Path, is_inside: bool) -> PathBuf {
-        // As in `cp`, the content of `DIR/.` goes into the target.
-        let is_content = self.direction == Direction::Copy && source.as_os_str().as_bytes().ends_with(b"/.");
-        source.file_name().filter(|_| is_inside && !is_content).map_or(to.into(), |name| to.join(name))
     }
 
     /// Fails if a mirror may mean another target.
@@ -127,7 +121,7 @@ impl Transfer<'_> {
         }
         // In rsync, a final slash makes the target itself the copy. So has the first run, if it created the target.
         let source = Path::new(&sources[0]);
-        let copy = self.target_of(source, to, is_inside);
+        let copy = target_of(source, to, is_inside);
         if (kind, target) == (Sources::Dir, TargetMode::Auto)
             && (delete && to.file_name().is_some() || (delete || update) && means_directory(source.as_os_str()))
             && copy != to
@@ -272,4 +266,10 @@ impl Transfer<'_> {
             _ => no_directory(dir_of(path).as_os_str()).into(),
         }
     }
+}
+
+fn target_of(source: &Path, to: &Path, is_inside: bool) -> PathBuf {
+    // As in `cp`, the content of `DIR/.` goes into the target.
+    let is_content = source.as_os_str().as_bytes().ends_with(b"/.");
+    source.file_name().filter(|_| is_inside && !is_content).map_or(to.into(), |name| to.join(name))
 }
