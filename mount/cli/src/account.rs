@@ -58,7 +58,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
 
 fn logout(options: &Options, force: bool, has_yes: bool) -> anyhow::Result<()> {
     let (saved, config) = SavedLogin::find(options)?.context("not logged in")?;
-    for dir in super::autostart::boot_mounts(&saved) {
+    for dir in super::autostart::boot_mounts(&saved, &config) {
         let dir = quoted(dir);
         let effect = format!("the mount on {dir} uses this login, and would fail now and at boot");
         let remedy = format!("run `sudo kfs autostart mount {dir} --remove` first, or add --yes");

@@ -5,7 +5,7 @@
 
 mod saved;
 
-pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
+pub use saved::{SavedLogin, load_config, load_config_offline, logins_dir, overlap};
 
 use crate::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;

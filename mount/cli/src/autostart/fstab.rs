@@ -9,8 +9,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_base::outln;
 use kfs_base::small_file::{Survives, commit, replace_private};
-use kfs_client::connect::SavedLogin;
-use kfs_config::{Options, kafka_table};
+use kfs_client::connect::{SavedLogin, overlap};
+use kfs_config::{Config, Options, kafka_table};
 use kfs_sys::mountinfo::{self, MountEntry, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::MountOptions;
 use kfs_sys::utab;
@@ -27,7 +27,7 @@ const FSTAB: &str = "/etc/fstab";
 /// The machine must boot although Kafka is down. The first needs systemd.
 const AT_BOOT: [&str; 2] = [",noauto,x-systemd.automount", ",bg"];
 
-/// What one of this command's lines says.
+/// An fstab line that `kfs autostart` has written.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Entry {
     source: String,
@@ -61,14 +61,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let is_free = mounted.is_none() || is_dead;
     ensure!(old.is_some() || is_free, "{} is mounted; run `umount {}` first", shown(&dir), quoted(&dir));
     let extra = extra.or(old.as_ref().map(|old| old.extra.as_str())).unwrap_or_default().to_owned();
-    // mount(8) keeps the options that start with `x-` to itself.
-    let checked = Vec::from_iter(extra.split(',').filter(|option| !option.starts_with("x-"))).join(",");
-    MountOptions::parse(checked.as_ref())?;
-    let mut cache_dirs = extra.split(',').filter_map(|option| option.strip_prefix("cache_dir="));
-    ensure!(
-        cache_dirs.all(|dir| dir.trim_start_matches('"').starts_with('/')),
-        "cache_dir is relative; give its full path"
-    );
+    check_options(&extra)?;
     let is_nonempty = old.as_ref().is_some_and(|old| old.is_nonempty) || home.as_ref() == Some(&dir);
 
     let old_user = old.as_ref().and_then(|old| Some(old.source.split_once('@')?.0.to_owned()));
@@ -78,16 +71,7 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     let credential = |entry: &Entry| fs::read(&login_files(&entry.login)[0]).ok();
     let old_credential = old.as_ref().and_then(credential);
     let (source, login) = match (SavedLogin::find(&Options { user, ..Options::default() })?, &old) {
-        (Some((saved, config)), _) => {
-            let login = format!("/etc/kfs/{}-{}", saved.user, short_hash(&dir));
-            let settings = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
-            fs::create_dir_all("/etc/kfs")?;
-            for (file, content) in login_files(&login).iter().zip([fs::read(saved.credential())?, settings.into()]) {
-                let written = replace_private(file.as_ref(), content, Survives::OldOrNew);
-                written.with_context(|| format!("cannot write {file}"))?;
-            }
-            (format!("{}@{}", saved.user, config.brokers()?.replace(' ', "")), login)
-        }
+        (Some((saved, config)), _) => copy_login(&saved, &config, &dir)?,
         // A home directory on kfs hides the saved login.
         (None, Some(old)) if has_same_user => (old.source.clone(), old.login.clone()),
         (None, _) => bail!("no login is saved; run `kfs login` with your invitation first"),
@@ -116,6 +100,30 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     }?)
 }
 
+fn check_options(options: &str) -> Result<()> {
+    // mount(8) keeps the options that start with `x-` to itself.
+    let own = Vec::from_iter(options.split(',').filter(|option| !option.starts_with("x-"))).join(",");
+    MountOptions::parse(own.as_ref())?;
+    let mut cache_dirs = options.split(',').filter_map(|option| option.strip_prefix("cache_dir="));
+    ensure!(
+        cache_dirs.all(|dir| dir.trim_start_matches('"').starts_with('/')),
+        "cache_dir is relative; give its full path"
+    );
+    Ok(())
+}
+
+/// Writes root's copy of a login for `dir`. Returns the line's source and [`Entry::login`].
+fn copy_login(saved: &SavedLogin, config: &Config, dir: &Path) -> Result<(String, String)> {
+    let login = format!("/etc/kfs/{}-{}", saved.user, short_hash(dir));
+    let settings = format!("prefix = {:?}\n\n{}", config.prefix, kafka_table(&config.kafka.0));
+    fs::create_dir_all("/etc/kfs")?;
+    for (file, content) in login_files(&login).iter().zip([fs::read(saved.credential())?, settings.into()]) {
+        let written = replace_private(file.as_ref(), content, Survives::OldOrNew);
+        written.with_context(|| format!("cannot write {file}"))?;
+    }
+    Ok((format!("{}@{}", saved.user, config.brokers()?.replace(' ', "")), login))
+}
+
 pub fn remove(dir: &Path) -> Result<()> {
     require_root()?;
     let resolved = mountinfo::resolve(dir, &mountinfo::read()?);
@@ -134,11 +142,15 @@ pub fn remove(dir: &Path) -> Result<()> {
 }
 
 /// The directories whose lines use a copy of this login.
-pub fn boot_mounts(saved: &SavedLogin) -> Vec<PathBuf> {
-    let source = format!("{}@{}", saved.user, saved.brokers.replace(' ', ""));
+pub fn boot_mounts(saved: &SavedLogin, config: &Config) -> Vec<PathBuf> {
+    // A login that follows a configuration file may have moved before or after the line was written.
+    let addresses = format!("{},{}", saved.brokers, config.brokers.as_deref().unwrap_or_default());
+    let is_copy = |entry: &Entry| {
+        entry.source.split_once('@').is_some_and(|(user, brokers)| user == saved.user && overlap(brokers, &addresses))
+    };
     let table = fs::read(FSTAB).unwrap_or_default();
     let entries = table.split(|byte| *byte == b'\n').filter_map(Entry::parse);
-    entries.filter(|entry| entry.source == source).map(|entry| entry.dir).collect()
+    entries.filter(is_copy).map(|entry| entry.dir).collect()
 }
 
 impl Entry {

@@ -28,18 +28,13 @@ struct Unit {
 /// `init` is the remote directory to pair the folder with first.
 pub fn add(dir: &Path, init: Option<OsString>) -> Result<()> {
     let unit = Unit::of(dir)?;
-    if let Some(remote) = init {
-        unit.while_stopped(|| crate::sync::pair(dir.to_owned(), remote))?;
-    }
-    let pairing = Pairing::load(dir)?;
-    let pairing =
-        pairing.with_context(|| format!("{} is not a synced folder; add --init REMOTE to pair it", shown(dir)))?;
-    let config = load_config(&pairing.access(&Access::default()).options())?;
-    ensure!(
-        config.credential.is_some() || config.password_file.is_some(),
-        "the unit would have no login; run `kfs login`"
-    );
-    unit.while_stopped(|| unit.write())?;
+    unit.while_stopped(|| {
+        if let Some(remote) = init {
+            crate::sync::pair(dir.to_owned(), remote)?;
+        }
+        check_login(dir)?;
+        unit.write()
+    })?;
     // The full path reaches a manager that has another XDG_CONFIG_HOME.
     systemctl(&["enable", "--force", "--now"], &unit.file)?;
     Ok(outln!("{} syncs now and at every login", shown(&unit.dir))?)
@@ -56,6 +51,19 @@ pub fn remove(dir: &Path) -> Result<()> {
     systemctl(&["disable"], &name)?;
     std::fs::remove_file(&file).with_context(|| format!("cannot remove {}", shown(&file)))?;
     Ok(outln!("{} no longer syncs at login", shown(&dir))?)
+}
+
+/// Fails unless the folder can log in without a terminal.
+fn check_login(dir: &Path) -> Result<()> {
+    let pairing = Pairing::load(dir)?;
+    let pairing =
+        pairing.with_context(|| format!("{} is not a synced folder; add --init REMOTE to pair it", shown(dir)))?;
+    let config = load_config(&pairing.access(&Access::default()).options())?;
+    ensure!(
+        config.credential.is_some() || config.password_file.is_some(),
+        "the unit would have no login; run `kfs login`"
+    );
+    Ok(())
 }
 
 impl Unit {

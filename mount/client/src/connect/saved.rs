@@ -432,7 +432,7 @@ fn add_address(addresses: &mut Vec<String>, brokers: &str) {
 }
 
 /// Whether two lists have a broker in common.
-fn overlap(one: &str, other: &str) -> bool {
+pub fn overlap(one: &str, other: &str) -> bool {
     one.split(',').any(|broker| other.split(',').any(|known| known.trim() == broker.trim()))
 }
 
