@@ -38,6 +38,8 @@ fn a_relative_path_is_the_file_that_the_shell_means() {
         kfs get plan "$1/got"; grep mine "$1/got"; kfs compare "$1/got" plan
         silent kfs mkdir made; silent kfs cp plan made/; silent kfs mv made/plan made/copy; silent kfs put "$1/got"
         test "$(cat made/copy got | xargs)" = 'mine mine'
+        mkdir "$1/all"; kfs get -r . "$1/all"; diff -r . "$1/all"
+        kfs put -r "$1/all/sub/." made; rm made/{a,b}.tmp
         test "$(kfs shell <<<$'pwd\nls made\ncd sub\npwd')" = $'/work [1]\ncopy\n/work [1]/sub'
         kfs sync "$1/copy" --init made --once; test -e "$1/copy/copy"
         silent kfs rm plan; silent kfs rm --glob './sub/a.*'; silent kfs find . -name '*.tmp' -delete
@@ -77,6 +79,7 @@ fn a_script_that_means_the_root_changes_no_other_file() {
         export KFS_USER=rooted-other KFS_PASSWORD_FILE=$passwords/rooted-other.password
         kfs put new /lock; grep root ../lock
         fails 'could start here' kfs mv /lock moved
+        fails 'add --user rooted' kfs get -rT --delete ./data "$1/mirror"
         kfs mv new moved; test -e moved"#;
     script(shared(), "rooted", mount.path(), body);
 }

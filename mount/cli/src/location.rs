@@ -239,8 +239,7 @@ impl Location {
         };
         origin.check_account(home)?;
         if self.subject == Subject::Files && self.intent != Intent::Read {
-            let paths = Vec::from_iter(self.relative());
-            ambiguity::refuse_rooted(home, &paths, self.intent, self.has_other_login(home)).await?;
+            ambiguity::refuse_rooted(home, self).await?;
         }
         if !matches!(self.intent, Intent::Read | Intent::Mirror) {
             let is_local = |path: &&Path| self.subject == Subject::History || path.is_relative();

@@ -1,6 +1,6 @@
 //! Refuses a change to a relative path that the user may have meant from the other starting point.
 
-use super::{Intent, Origin, from_root};
+use super::{Intent, Location, Origin, from_root};
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::consent::can_ask;
@@ -43,15 +43,23 @@ pub async fn refuse_local(paths: impl Iterator<Item = &Path>, intent: Intent) ->
     Ok(())
 }
 
-/// For arguments that start at the working directory, each with its remote path: refuses one that a script may mean
-/// from the root of its own login, as it was up to 0.1.5.
-pub async fn refuse_rooted(home: &Tree, paths: &[(&Path, &Path)], intent: Intent, has_other_login: bool) -> Result<()> {
+/// For arguments that start at the working directory: refuses one that a script may mean from the root of its own
+/// login, as it was up to 0.1.5.
+pub async fn refuse_rooted(home: &Tree, location: &Location) -> Result<()> {
+    let (paths, intent) = (Vec::from_iter(location.relative()), location.intent);
     // Those releases refused these commands, so they come from no such script.
     for (given, _) in paths.iter().filter(|_| intent != Intent::Mirror) {
         if starts_with_dot(given) || intent != Intent::Create && is_seen_by_shell(given).await? {
             return Ok(());
         }
     }
+    let has_other_login = location.has_other_login(home);
+    ensure!(
+        !has_other_login || intent != Intent::Mirror,
+        "nothing was changed: this mount or synced folder has another login than yours; to mirror its files, add \
+         --user {} with its connection flags, and start the remote path with /",
+        quoted(&home.session.client().status().user)
+    );
     let is_ambiguous = async |given: &Path, remote: &Path| {
         let first = given.components().find(|part| matches!(part, Component::Normal(_)));
         let is_pattern = intent != Intent::Create && Pattern::base_dir(given.as_os_str()).is_some();
@@ -74,7 +82,7 @@ pub async fn refuse_rooted(home: &Tree, paths: &[(&Path, &Path)], intent: Intent
         );
         Ok(())
     };
-    stream::iter(paths).map(&check).buffered(JOBS_IN_FLIGHT).try_collect().await
+    stream::iter(&paths).map(&check).buffered(JOBS_IN_FLIGHT).try_collect().await
 }
 
 /// Adds the remote spelling to the error for a missing remote path, if that path is in a mount or synced folder.

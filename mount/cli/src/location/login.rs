@@ -4,7 +4,7 @@ use super::{Location, Origin, Subject, has_connection_flags};
 use anyhow::{Context, Result, bail};
 use futures_util::future::LocalBoxFuture;
 use kfs_base::escape::{quoted, shown};
-use kfs_client::connect::{Access, Login, SavedLogin, load_config, load_config_offline};
+use kfs_client::connect::{Access, Login, SavedLogin, load_config, load_config_offline, overlap};
 use kfs_client::lending;
 use kfs_config::Config;
 use kfs_engines::remote::{Remote, Tree};
@@ -60,8 +60,7 @@ impl Location {
         let Some(brokers) = own.brokers.or_else(|| device.as_ref()?.brokers.clone()) else { return false };
         let user = own.user.or_else(|| Some(device?.user.clone()));
         let used = home.session.client().status();
-        let is_used = |broker: &str| used.brokers.split(',').any(|other| other.trim() == broker.trim());
-        user.is_some_and(|user| user != used.user) || own.prefix != used.prefix || !brokers.split(',').any(is_used)
+        user.is_some_and(|user| user != used.user) || own.prefix != used.prefix || !overlap(&brokers, &used.brokers)
     }
 
     fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {

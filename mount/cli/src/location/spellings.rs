@@ -21,6 +21,9 @@ impl Spellings {
     }
 
     pub fn of(&self, path: &OsStr) -> OsString {
+        if self.0.is_empty() {
+            return path.into();
+        }
         let path = Path::new(path);
         let spell = |above: &Path| {
             let given = self.0.get(above)?;

@@ -62,7 +62,7 @@ impl Summary {
         format!("{connection}, {}", pending_text(&self.status))
     }
 
-    /// What to do about each kind of problem, and its lines if the mount has it. The most urgent comes first.
+    /// Returns the advice and the status lines for each kind of problem, most urgent first.
     fn problems(&self) -> Vec<(&'static str, Vec<String>)> {
         let status = &self.status;
         let outage = outage_line(status);

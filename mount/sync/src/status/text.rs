@@ -21,7 +21,7 @@ impl Report {
         Vec::from_iter(advice.into_iter().chain([lines.join("\n  ")])).join("\n")
     }
 
-    /// What to do about the most urgent problem.
+    /// Returns the advice for the folder's most urgent problem.
     fn advice(&self) -> Option<String> {
         let advice = match self.state {
             _ if self.exposed.count > 0 => "Revoke the secrets below, which are on the server.",
