@@ -13,7 +13,7 @@ fails() { if "$@"; then return 1; fi; }
 eventually() { until "$@"; do sleep 2; done; }
 
 is_mounted() { findmnt --types fuse.kfs --mountpoint "$1"; }
-mount_pid() { kfs status "$1" | grep -oPm1 'pid \K\d+'; }
+mount_pid() { kfs status -v "$1" | grep -oPm1 'pid \K\d+'; }
 from_server() { kfs get --credential $credential "$1" -; }
 
 boot_completes() {

@@ -142,21 +142,18 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
     let [owner, member] = ["killed", "killedmember"].map(User::new);
     let source = owner.state.join("source");
     tree::make(&source, 25, 65).unwrap();
-    // The first round measures the command, and the others kill it after a part of that time.
-    let mut duration = None::<Duration>;
-    for (round, percent) in [100, 30, 60, 85].into_iter().enumerate() {
+    // The command is killed while it copies the folder, and while it removes the original.
+    for (round, is_committed) in [false, true].into_iter().enumerate() {
         let name = format!("dir{round}");
         owner.run(r#"cp -a $T/source "$1"; echo one > "$1/edited"; touch -d @1 "$1/edited""#, &[Path::new(&name)]);
         let mut command = shared().command("kfs");
         command.args(["share", &name, member.name]).current_dir(owner.mount.path());
-        let started = std::time::Instant::now();
         let mut child = command.stdout(Stdio::null()).spawn().unwrap();
-        if let Some(duration) = duration {
-            std::thread::sleep(duration * percent / 100);
-            child.kill().unwrap();
-        }
+        let state = if is_committed { r#""complete":true"# } else { "complete" };
+        let watch = r#"until grep -F "/$1\"" <<<"$(kfs shares --json)" | grep -F "$2"; do :; done"#;
+        owner.run(watch, &[Path::new(&name), Path::new(state)]);
+        child.kill().unwrap();
         child.wait().unwrap();
-        duration.get_or_insert(started.elapsed());
         // The edit keeps the size and the time. It fails if it races with a commit that was already sent.
         let finish = r#"dir=$1; soon 'echo two > $dir/edited && touch -d @1 $dir/edited && grep two $dir/edited'
             kfs share $dir killedmember; grep two $dir/edited; rm $dir/edited; touch -r $T/source $dir/"#;
@@ -164,7 +161,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
         tree::compare(&source, &owner.mount.join(format!("{name}/")), Depth::Everything).unwrap();
         member.run(r#"test "$(ls -A Shared/killed/$1)" = "$(ls -A "$2")""#, &[Path::new(&name), &source]);
     }
-    tree::lists(owner.mount.path(), &["Shared", "dir0", "dir1", "dir2", "dir3"].map(AsRef::as_ref)).unwrap();
+    tree::lists(owner.mount.path(), &["Shared", "dir0", "dir1"].map(AsRef::as_ref)).unwrap();
     // Listings omit the originals, but `kfs shares` names them.
     owner.run(r#"test -z "$(kfs shares 2>&1 >/dev/null)""#, &[]);
 }

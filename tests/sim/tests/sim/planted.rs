@@ -122,7 +122,7 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::ForfeitedGoesOn, 1),
     (Bug::MadeNotDelegated, 20),
     (Bug::GrantFromOldAnswer, 2),
-    (Bug::KernelKeepsRecalled, 47),
+    (Bug::KernelKeepsRecalled, 29),
     (Bug::ViewOvertakesAll, 7),
     (Bug::QuotaForgetsWritten, 7),
     (Bug::LateAnswerRevives, 0),
@@ -134,7 +134,7 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::ServeDamaged, 4),
     (Bug::NeverHeal, 4),
     (Bug::DroppedNamesAbsent, 0),
-    (Bug::ReadMissesCut, 2),
+    (Bug::ReadMissesCut, 3),
     (Bug::GiveBackKeeps, 0),
     (Bug::AnswerBeforeConfirmed, 2),
     (Bug::ReserveOutlivesSession, 1),
@@ -142,7 +142,7 @@ const DELAYS: &[(Bug, u64)] = &[
     (Bug::AgainOvertaken, 0),
     (Bug::TrimUningested, 0),
     (Bug::RenameForgetsTarget, 0),
-    (Bug::RemovedNotFound, 73),
+    (Bug::RemovedNotFound, 48),
 ];
 
 #[test]
