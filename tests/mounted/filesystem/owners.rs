@@ -48,7 +48,8 @@ fn mount_options_set_the_displayed_owner_and_mode() {
     let mount = mounted("owners-shown");
     fs::write(mount.join("file"), "").unwrap();
     fs::set_permissions(mount.join("file"), fs::Permissions::from_mode(0o666)).unwrap();
-    // An unprivileged test user counts as "other" here, and this umask still lets others in.
+    // An unprivileged test user counts as "other" here, and a new home is private.
+    fs::set_permissions(mount.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let shown = shared().mount_with("owners-shown", "uid=4321,gid=8765,umask=022").unwrap();
     // On a mount by root, the options apply only to inodes that the namespace owns: here, the root directory.
     assert_eq!(owner(shown.path()), (4321, 8765));
