@@ -9,26 +9,24 @@ use proto::planted::Bug;
 /// The smallest plan found within `tries` runs, each with `bug` planted.
 pub fn minimise(plan: &Plan, bug: Option<Bug>, tries: usize) -> Plan {
     let mut best = plan.clone();
-    let mut left = tries;
     let fails = |plan: &Plan| run_with(plan, false, bug).violation.as_deref().map(kind);
     let Some(failed) = fails(plan) else { return best };
-    loop {
-        let mut is_smaller = false;
-        for candidate in smaller(&best) {
-            if left == 0 {
-                return best;
-            }
-            left -= 1;
-            if fails(&candidate).as_ref() == Some(&failed) {
-                best = candidate;
-                is_smaller = true;
-                break;
-            }
+    // After a success the search keeps its place, because the variants before it have just been tried.
+    let (mut next, mut misses) = (0, 0);
+    for _ in 0..tries {
+        let mut candidates = smaller(&best);
+        if misses >= candidates.len() {
+            break;
         }
-        if !is_smaller {
-            return best;
+        next %= candidates.len();
+        let candidate = candidates.swap_remove(next);
+        if fails(&candidate).as_ref() == Some(&failed) {
+            (best, misses) = (candidate, 0);
+        } else {
+            (next, misses) = (next + 1, misses + 1);
         }
     }
+    best
 }
 
 /// Identifies the failed check by stripping numbers, quotations and details from a violation. A smaller plan that fails
