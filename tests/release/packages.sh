@@ -51,7 +51,8 @@ findings=$(XDG_RUNTIME_DIR=/run systemd-analyze verify --user --man=no kfs-sync@
 test -z "$findings"
 
 mount /mnt/files
-cp -a "$TESTS" /mnt/files/tree
+# The manual's line shows all files as those of alice.
+cp -a --no-preserve=ownership "$TESTS" /mnt/files/tree
 umount /mnt/files
 test ! -e /etc/systemd/system/timers.target.wants/kfs-backup.timer
 KEEP=1 OPTIONS=--yes "${as_server[@]}" sh -c "$(sed -n 's/^ExecStart=//p' /usr/lib/systemd/system/kfs-backup.service)"
