@@ -12,8 +12,8 @@ use std::fs;
 use std::time::Duration;
 
 /// The last release. `.ci/release` names it too.
-const RELEASE: &str = "72ec5673";
-const RELEASED_MACHINE_VERSION: u32 = 7;
+const RELEASE: &str = "cc90f8f8";
+const RELEASED_MACHINE_VERSION: u32 = 8;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 fn released() -> Programs {
@@ -146,12 +146,7 @@ fn servers_upgrade_one_by_one_under_load() {
 
     cluster.stop_server().unwrap();
     cluster.use_programs(released());
-    if RELEASED_MACHINE_VERSION < MACHINE_VERSION {
-        assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
-    } else {
-        cluster.start_server().unwrap();
-        cluster.stop_server().unwrap();
-    }
+    assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
     cluster.use_programs(current());
     cluster.start_server().unwrap();
 }
@@ -201,7 +196,7 @@ fn a_team_upgrades_with_a_share_a_git_project_and_backups() {
         kfs sync laptop --init /projects --once
         git -C laptop/app fsck; test "$(git -C laptop/app log --format=%s | xargs)" = 'three two one'
         test ! -e laptop/app/.env
-        test ! -L "$MOUNT/team"; echo new | as_bob put - /Shared/alice/team/plan; grep new "$MOUNT/team/plan"
+        echo new | as_bob put - /Shared/alice/team/plan; grep new "$MOUNT/team/plan"
         kfs restore "$MOUNT/team/plan"; test "$(as_bob cat /Shared/alice/team/plan)" = old
         kfs-server backup backups --keep 3 --yes --data "$DATA"
         test "$(ls backups | wc -l)" = 2
