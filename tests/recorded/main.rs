@@ -5,6 +5,7 @@ mod team;
 mod version_5;
 mod version_6;
 mod version_7;
+mod version_8;
 
 use harness::Scratch;
 use harness::recorded::{Recording, checkpoint};

@@ -487,4 +487,88 @@ rotate() {
     for backup in nightly/*; do server restore "$backup" --check; done
 }
 
+# Without the server's record, a client would take `plain-link` for a folder, and let a folder with members go.
+registered_folders() {
+    test "$(for name in renamed relinked removed given; do folder_of anna anna/$name; done | xargs)" = \
+        '/renamed.old /chosen-link null null'
+    mount_as anna
+    test "$(stat -c %F mnt/anna/{renamed.old,chosen-link} | uniq)" = directory
+    test "$(stat -c %F mnt/anna/{relinked,plain-link,given} | uniq)" = 'symbolic link'
+    test "$(cat mnt/anna/{renamed.old,chosen-link,given}/file | xargs)" = 'renamed relinked given'
+    fails busy rm -r mnt/anna/renamed.old
+    fusermount3 -u mnt/anna
+}
+
+limits() {
+    anna shares --json | grep -F '"path":"/Shared/anna/limited"' | grep -E '"limit_bytes":102400\b'
+    patched 3 30000 >further
+    fails quota bob put further /Shared/anna/limited/further
+    bob cat /Shared/anna/limited/large | cmp <(patched 1 60000) -
+    dora cat /large | cmp <(patched 1 60000) -
+}
+
+suspended_member() {
+    test "$(carl cat /Shared/anna/suspended/file)" = suspended
+    fails 'is suspended' bob cat /Shared/anna/suspended/file
+    anna share --confirm
+    test "$(bob cat /Shared/anna/suspended/file)" = suspended
+}
+
+# Bob was a member while the file `secret` existed, and carl was not.
+late_member() {
+    local share=/Shared/anna/late cursor
+    cursor=$(cat expected/share-cursor)
+    : >watched
+    XDG_CONFIG_HOME=$top/devices/bob/config kfs watch $share --since "$cursor" >watched &
+    eventually grep -q joined watched
+    kill $!
+    grep secret watched
+    fails expired on carl timeout 60 kfs watch $share --since "$cursor"
+    test -z "$(carl ls --deleted $share)"
+    fails history carl undelete $share/secret
+    bob undelete $share/secret
+    test "$(carl cat $share/secret)" = secret
+}
+
+watch_cursor() {
+    read_feed | diff expected/feed -
+}
+
+# Git's rules apply only through the markers: those in the folders, and for the copy the stored one.
+directory_markers() {
+    anna sync project-copy --init /project --once
+    for dir in project{-copy,} repository/docs; do
+        echo private >$dir/.env
+        echo new >"$dir/$(tr / - <<<$dir).c"
+        anna sync $dir --once
+    done
+    test "$(anna ls /project | grep '\.c$' | xargs)" = 'main.c project-copy.c project.c'
+    test "$(anna ls /docs | grep '\.c$' | xargs)" = 'main.c repository-docs.c'
+    for dir in project docs; do fails '[Nn]o such' anna cat /$dir/.env; done
+}
+
+# Without its bookmark, a sync lists the remote directory.
+bookmarks() {
+    listings() { server log dump --data "$top/data" | grep -c ' walk '; }
+    local before
+    before=$(listings)
+    anna sync current --once
+    test "$(listings)" = "$before"
+    anna sync outdated --once
+    test "$(listings)" -gt "$before"
+    test "$(cat outdated/dir/later)" = later
+}
+
+continued_log() {
+    test "$(bob cat /work/log)" = sent
+    # After a reboot, kfs cannot tell whether the append was sent, and saves it as a conflict. This clears the boot id.
+    for journal in $(find devices/bob/state -name '*.journal'); do
+        dd if=/dev/zero of="$journal" bs=16 seek=2 count=1 conv=notrunc status=none
+    done
+    mount_as bob
+    bob flush mnt/bob
+    test "$(bob cat /work/log | xargs)" = 'sent unsent'
+    fusermount3 -u mnt/bob
+}
+
 "$@"

@@ -114,7 +114,12 @@ async fn record(programs: Programs) -> Result<Recording> {
     // The server trims the topics, so they are copied while it runs.
     let copying = start_copying(&*log, &copy)?;
 
+    create_arrivals(&cluster)?;
     cluster.init_and_start()?;
+    run_step(&cluster, "record.sh", "before_restore")?;
+    cluster.stop_server()?;
+    run_step(&cluster, "record.sh", "restore")?;
+    cluster.start_server()?;
     run_step(&cluster, "record.sh", "work")?;
 
     run_step(&cluster, "record.sh", "hold_allowance")?;
