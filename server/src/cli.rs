@@ -19,6 +19,7 @@ mod rekey;
 mod remove;
 mod renewals;
 mod restore_points;
+mod secret_files;
 mod serve;
 mod servers;
 mod shares;
@@ -398,6 +399,7 @@ fn run(command: Command) -> anyhow::Result<()> {
 }
 
 fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>) -> anyhow::Result<()> {
+    secret_files::check_recovery_key(recovery, data)?;
     data::init_with_objects(data, recovery, layout, objects)?;
     Ok(outln!("initialised {}; move {} offline, because it can decrypt all files", data.display(), recovery.display())?)
 }

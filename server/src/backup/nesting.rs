@@ -19,7 +19,7 @@ pub(crate) fn ensure_outside(new: &Path, outer: &Path, outer_kind: &str) -> Resu
 }
 
 /// The absolute path, without symlinks or `..`, of the directory that `mkdir -p path` would create.
-fn resolve(path: &Path) -> Result<PathBuf> {
+pub(crate) fn resolve(path: &Path) -> Result<PathBuf> {
     let mut resolved = PathBuf::new();
     for part in std::path::absolute(path)?.components() {
         if part == Component::ParentDir {

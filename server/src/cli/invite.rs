@@ -1,6 +1,6 @@
 //! `kfs-server user invite`, and the invitation of a new user.
 
-use super::{Cluster, connected};
+use super::{Cluster, connected, secret_files};
 use anyhow::{bail, ensure};
 use kfs_base::{errln, outln};
 use kfs_config::exposes_secret;
@@ -32,10 +32,13 @@ pub struct Args {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let setting = args.cluster.setting()?;
     let name = UserName::new(&args.name)?;
+    let file = args.invite.clone().unwrap_or_else(|| format!("{name}.kfs").into());
+    if args.invite.is_none() {
+        secret_files::ensure_outside_kfs(&file, "invitation", "--invite")?;
+    }
     let invitation = tested(&name, &setting.kafka, args.client_config.as_deref())?;
     let users = connected(&setting, async |mut admin| Ok(admin.user_list().await?))?;
     ensure!(users.iter().any(|user| user.name == name), "there is no user {name}; add one with `user add --invite`");
-    let file = args.invite.clone().unwrap_or_else(|| format!("{name}.kfs").into());
     invitation.write(&file)?;
     Ok(outln!("wrote the invitation {}; send it to {name} privately", file.display())?)
 }

@@ -105,6 +105,31 @@ fn data_directories_are_checked_before_anything_is_served() {
 }
 
 #[test]
+fn no_secret_lands_in_a_data_directory_a_mount_or_a_synced_folder() {
+    let user = "keykeeper";
+    shared().user_add(user).unwrap();
+    let mount = shared().mount(user).unwrap();
+    let scratch = Scratch::new("secrets");
+    shared().kfs(user, &["sync", "--once", "--init", "/synced"]).arg(scratch.join("synced")).finish().unwrap();
+    let script = r#"
+        fails() { if said=$("${@:2}" 2>&1); then return 1; fi; grep -F -- "$1" <<<"$said"; }
+        set -x; top=$1; cd "$top"; mkdir empty synced/sub "$2/sub"; ln -s "$2/sub" mounted; ln -s empty link
+        fails 'in the data directory' env -C empty kfs-server init --data .
+        fails 'in the data directory' kfs-server init --data empty --recovery link/key
+        fails 'in the data directory' kfs-server init --data new --recovery empty/../new/key
+        fails 'in a mount of kfs' env -C mounted kfs-server init --data "$top/new"
+        fails 'in a mount of kfs' kfs-server init --data new --recovery mounted/key
+        fails 'in a synced folder' env -C synced/sub kfs-server init --data "$top/new"
+        fails 'in a mount of kfs' env -C mounted kfs-server user invite keykeeper --data "$3"
+        fails 'in a synced folder' env -C synced/sub kfs-server user invite keykeeper --data "$3"
+        test ! -e new; test -z "$(find empty/ mounted/ synced/sub/ -mindepth 1)"
+
+        env -C mounted kfs-server init --data "$top/new" --recovery "$top/new.key"
+        kfs-server user invite keykeeper --invite mounted/named.kfs --data "$3""#;
+    shared().shell(script).arg(scratch.path()).arg(mount.path()).arg(shared().data()).finish().unwrap();
+}
+
+#[test]
 fn the_data_of_another_cluster_is_refused() {
     let mut cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("someone").unwrap();
