@@ -1,6 +1,7 @@
 //! Chooses what `kfs undelete` brings back, and from which marks.
 
 mod command;
+mod order;
 mod refill;
 mod remaining;
 mod turn;

@@ -162,9 +162,31 @@ fn paths_share_their_missing_parents_and_survive_a_failure() {
 
         remove(near, &["/p"]).await?;
         let said = Said::default();
-        let last = bring_back(far, &["/p/never", "/p/q", "/p/q/a", "/p/d"], &said).await.unwrap_err();
-        assert!(said.take()[0].starts_with("/p/never: no such") && last.to_string().starts_with("/p/q/a exists"));
+        write(near, &["/kept"]).await?;
+        let last = bring_back(far, &["/p/never", "/p/q", "/kept", "/p/d"], &said).await.unwrap_err();
+        assert!(said.take()[0].starts_with("/p/never: no such") && last.to_string().starts_with("/kept exists"));
         assert_eq!(existing(near, &files).await?, files);
+        Ok(())
+    });
+}
+
+#[test]
+fn a_directory_returns_whole_wherever_its_entries_are_named() {
+    with_cluster(async |home, _, _| {
+        let files = ["/a/b/c", "/a/b/d", "/a/e", "/a/early"];
+        for paths in [["/a/b/c", "/a/early", "/a/b", "/a"], ["/a", "/a/b", "/a/early", "/a"]] {
+            write(home, &files).await?;
+            remove(home, &["/a/early"]).await?;
+            remove(home, &["/a"]).await?;
+            let mut restored = bring_back(home, &paths, &Silent).await?;
+            restored.sort();
+            assert_eq!(restored, ["/a", "/a/early"]);
+            assert_eq!(existing(home, &files).await?, files);
+        }
+        remove(home, &["/a"]).await?;
+        let error = bring_back(home, &["/a/never", "/a"], &Silent).await.unwrap_err();
+        assert!(error.to_string().starts_with("/a/never: no such"), "{error:#}");
+        assert_eq!(existing(home, &files).await?, files);
         Ok(())
     });
 }

@@ -1,5 +1,6 @@
 //! Runs `kfs undelete` for many paths at once, and asks before it publishes what was deleted before sharing.
 
+use super::order::{Argument, parents_first};
 use super::turn::Turn;
 use super::{find_source, refill, refuse_below_deleted_folder, remaining};
 use crate::arguments::in_order;
@@ -40,13 +41,15 @@ pub async fn run(
     let marks = &Marks::default();
     let finished = &watch::Sender::new(0);
     let restored = &restored;
-    let start = |index: usize| async move {
-        let turn = Turn::new(home.reporter, finished, index);
+    let arguments = &parents_first(paths);
+    let start = |position: usize| async move {
+        let Argument { index, is_nested } = arguments[position];
+        let turn = Turn::new(home.reporter, finished, position);
         let home = Target { reporter: &turn, ..home };
-        let result = Job { home, options, marks, index, path: &paths[index], restored }.run().await;
+        let result = Job { home, options, marks, index, is_nested, path: &paths[index], restored }.run().await;
         (turn, result)
     };
-    let mut results = pin!(in_order(0..paths.len(), |index| [&paths[*index]], start));
+    let mut results = pin!(in_order(0..paths.len(), |position| [&paths[arguments[*position].index]], start));
     let failures = Failures::new(home.reporter);
     while let Some((turn, result)) = results.next().await {
         drop(turn);
@@ -62,6 +65,7 @@ struct Job<'a> {
     options: Options,
     marks: &'a Marks,
     index: usize,
+    is_nested: bool,
     path: &'a OsStr,
     restored: &'a dyn Fn(usize, String),
 }
@@ -71,7 +75,12 @@ impl Job<'_> {
         let Job { home, path, .. } = self;
         let live = home.live.enter(path).await?;
         self.marks.set(&live).await?;
-        let source = Box::pin(self.find_source(&live)).await?;
+        let found = Box::pin(self.find_source(&live)).await;
+        // The path may have come back with its parent.
+        if found.is_err() && self.is_nested && live.find(path).await?.is_some() {
+            return Ok(());
+        }
+        let source = found?;
         let kind = source.as_ref().map_or(FileKind::Dir, |source| source.attr.kind);
         if let Some(source) = source {
             self.restore(&live, path, source).await?;
