@@ -96,7 +96,7 @@ pub(super) struct ShareArgs {
     /// Replace the files of your share with those of the private directory PATH, which becomes its folder.
     #[arg(long, conflicts_with_all = ["members", "rw", "transfer", "primary", "accept", "fingerprint"])]
     adopt: bool,
-    /// Confirm that PATH deletes the files of an existing share that it lacks.
+    /// Confirm that members can read private files, or that PATH deletes the files of an existing share that it lacks.
     #[arg(short, long)]
     yes: bool,
     /// The name under /Shared/OWNER [default: the folder's name].

@@ -38,9 +38,9 @@ fn small_files_keep_their_content_and_attributes() {
         for n in $(seq 20); do echo $n >> pieces; sync pieces; done
         chmod 400 xaa; setfacl -d -m u:5:r . sub; cd ..
         state() (cd team; find . -type f -printf '%p %m %s %b %T@\n' -exec md5sum {} + -exec getfacl -ns {} + | sort)
-        fails locked flock team/empty kfs share team smallpeer
+        fails locked flock team/empty kfs share --yes team smallpeer
         mv team/sub old; mkdir team/sub; mv old/plain team/sub/; mv team/xab team/renamed
-        state > $T/before; kfs share team smallpeer; state | diff $T/before -"#;
+        state > $T/before; kfs share --yes team smallpeer; state | diff $T/before -"#;
     owner.run(body, &[]);
 }
 

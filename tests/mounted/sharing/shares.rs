@@ -147,7 +147,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
         let name = format!("dir{round}");
         owner.run(r#"cp -a $T/source "$1"; echo one > "$1/edited"; touch -d @1 "$1/edited""#, &[Path::new(&name)]);
         let mut command = shared().command("kfs");
-        command.args(["share", &name, member.name]).current_dir(owner.mount.path());
+        command.args(["share", "--yes", &name, member.name]).current_dir(owner.mount.path());
         let mut child = command.stdout(Stdio::null()).spawn().unwrap();
         let state = if is_committed { r#""complete":true"# } else { "complete" };
         let watch = r#"until grep -F "/$1\"" <<<"$(kfs shares --json)" | grep -F "$2"; do :; done"#;
@@ -156,7 +156,7 @@ fn a_killed_share_command_loses_nothing_and_finishes_when_run_again() {
         child.wait().unwrap();
         // The edit keeps the size and the time. It fails if it races with a commit that was already sent.
         let finish = r#"dir=$1; soon 'echo two > $dir/edited && touch -d @1 $dir/edited && grep two $dir/edited'
-            kfs share $dir killedmember; grep two $dir/edited; rm $dir/edited; touch -r $T/source $dir/"#;
+            kfs share --yes $dir killedmember; grep two $dir/edited; rm $dir/edited; touch -r $T/source $dir/"#;
         owner.run(finish, &[Path::new(&name)]);
         tree::compare(&source, &owner.mount.join(format!("{name}/")), Depth::Everything).unwrap();
         member.run(r#"test "$(ls -A Shared/killed/$1)" = "$(ls -A "$2")""#, &[Path::new(&name), &source]);

@@ -11,9 +11,10 @@ fn one_command_adds_all_members_or_none_and_a_listing_names_the_authors() {
     let body = r#"mkdir team; echo one >team/plan; install -m600 /dev/null team/key
         fails 'no user nobody' kfs share team teamfirst nobody
         fails 'key of one user' kfs share team teamfirst teamsecond --fingerprint 1234
+        fails 'such as /team/key.*add --yes' kfs share team teamfirst teamsecond --rw
         test -z "$(kfs shares)"
-        kfs share team teamfirst teamsecond --rw >$T/out 2>$T/err
-        test "$(grep -c '^shared .* (read-write' $T/out)" = 2; grep 'whatever its mode, including /team/key' $T/err"#;
+        kfs share team teamfirst teamsecond --rw --yes >$T/out
+        test "$(grep -c '^shared .* (read-write' $T/out)" = 2"#;
     owner.run(body, &[]);
     first.run("soon 'cd Shared/teamlead/team'; echo idea >note; echo two >>plan; kfs flush .", &[]);
     let body = r#"soon 'cd Shared/teamlead/team'; echo three >>plan; chmod 640 note; kfs flush .

@@ -1,9 +1,12 @@
-//! Closes a new share to the local accounts that could not reach its folder, because `/Shared` bypasses the parents.
+//! Keeps a new share from undoing modes: `/Shared` bypasses the folder's parents, and members read every entry.
 
+use super::inventory::Inventory;
 use crate::remote::Tree;
+use crate::report::Reporter;
 use crate::transfer::attributes::remote_mode;
-use anyhow::{Result, bail, ensure};
-use proto::message::{Attr, Op, View};
+use anyhow::{Context, Result, bail, ensure};
+use kfs_base::escape::shown;
+use proto::message::{Attr, FileKind, Op, View};
 use std::ffi::OsStr;
 
 const GROUP: u32 = 0o070;
@@ -11,6 +14,7 @@ const OTHERS: u32 = 0o007;
 const SEARCH: u32 = 0o111;
 /// The group and others can list and enter.
 const PUBLIC: u32 = 0o055;
+const READ: u32 = 0o444;
 const MAX_DEPTH: usize = 2048;
 
 /// Applies the restrictions of the folder's parents to `top`, its attributes.
@@ -24,6 +28,23 @@ pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<()> {
         next = parent.parent;
     }
     bail!("the folder is more than {MAX_DEPTH} directories deep; move it closer to the root")
+}
+
+/// Asks before members get entries that only their owner can read. `top` is the folder with its own mode.
+pub async fn confirm_private_entries(top: &Attr, inventory: &Inventory, reporter: &dyn Reporter) -> Result<()> {
+    let is_private = |attr: &Attr| attr.mode & (GROUP | OTHERS) & READ == 0;
+    let entries = || inventory.items().filter(|item| item.attr.kind != FileKind::Symlink);
+    let Some(first) = entries().find(|item| is_private(item.attr)) else { return Ok(()) };
+    // With a umask of 077, the modes single nothing out.
+    if is_private(top) && entries().all(|item| is_private(item.attr)) {
+        return Ok(());
+    }
+    let effect = format!(
+        "members can read everything in a share, also the entries that are more private than the others ({}, such as {})",
+        entries().filter(|item| is_private(item.attr)).count(),
+        shown(inventory.path.join(first.path))
+    );
+    reporter.confirm(effect, "move them out, or add --yes").await.context("nothing was shared")
 }
 
 /// Restricts the mode and owner of `top`, to keep out the accounts that cannot enter `parent`.

@@ -75,6 +75,7 @@ pub async fn into_share(
     }
     let mut folder = Folder::read(home, Path::new(path), &dir, mark?, reporter).await?;
     folder.preflight(unfinished.is_some(), reporter).await?;
+    privacy::confirm_private_entries(&dir, &folder.inventory, reporter).await?;
     let share = home.session.account(|it| it.create_share(&name, dir.ino)).await?;
     let shared = path_of(&share);
     let unfinished = format!(
@@ -85,11 +86,6 @@ pub async fn into_share(
     for number in 0..MAX_PASSES {
         tokio::time::sleep(PAUSE * number).await;
         let Err(error) = folder.pass(&share, &entry, reporter).await else {
-            if let Some(item) = folder.inventory.items().find(|item| item.attr.mode & 0o044 == 0) {
-                let private = shown(folder.path.join(item.path));
-                reporter
-                    .notice(format!("members can read everything in the share whatever its mode, including {private}"));
-            }
             for link in &folder.outward_links {
                 reporter
                     .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));

@@ -1,4 +1,4 @@
-//! Counts the round trips of the first `kfs share` of a folder, and kills it after each.
+//! The first `kfs share` of a folder: its question, its round trips, and a kill after each of them.
 
 use super::cluster::{Cluster, ROUND_TRIP_MS, simulate, with_cluster};
 use super::link::{Gate, Link};
@@ -9,6 +9,7 @@ use kfs_engines::history::original;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::Silent;
 use kfs_engines::shares::{folder, members};
+use proto::Name;
 use proto::message::{Op, Upload};
 use std::ffi::OsStr;
 use std::path::Path;
@@ -27,6 +28,34 @@ fn a_first_share_of_30_files_waits_only_for_dependent_steps() {
         }
         within(38, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
         assert_eq!(near.open("/t/a1/b2/29".as_ref()).await?.attr.size, 4000);
+        Ok(())
+    });
+}
+
+#[test]
+fn only_entries_that_are_more_private_than_the_others_need_consent() {
+    with_cluster(async |home, _, dir| {
+        let earlier_shares = home.shares().await?.len();
+        let cases = [
+            ("/open", [0o755, 0o755, 0o750], false),
+            ("/closed", [0o700, 0o700, 0o700], false),
+            ("/sibling", [0o700, 0o755, 0o700], true),
+            ("/top", [0o755, 0o700, 0o700], true),
+        ];
+        for (top, modes, needs_consent) in cases {
+            for (name, mode) in ["", "/a", "/b"].into_iter().zip(modes) {
+                home.mkdir(format!("{top}{name}").as_ref(), false, mode).await?;
+            }
+            let granted = members::grant(home, top.as_ref(), &grant_to_bob(dir), &Silent).await;
+            let refusal = granted.err().map(|error| format!("{error:#}"));
+            assert_eq!(refusal.is_some(), needs_consent, "{top}: {refusal:?}");
+            assert!(refusal.is_none_or(|text| text.contains(&format!("such as {top}/"))));
+        }
+        assert_eq!(home.shares().await?.len(), earlier_shares + 2);
+
+        let name = Name::new(b"open".as_slice())?;
+        let error = members::adopt(home, "/sibling".as_ref(), Some(&name), &Silent).await.unwrap_err();
+        assert!(format!("{error:#}").contains("(1, such as /sibling/b)"), "{error:#}");
         Ok(())
     });
 }

@@ -11,7 +11,7 @@ use crate::report::Reporter;
 use crate::shares::fill::Fill;
 use crate::shares::folder;
 use crate::shares::inventory::Inventory;
-use crate::shares::writers;
+use crate::shares::{privacy, writers};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use proto::message::{AttrChange, Delete, FileKind, NewInode, Op, RenameHow, SessionOp, ShareInfo, Upload};
@@ -27,6 +27,7 @@ pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn 
     ensure!(dir.kind == FileKind::Dir, "{} is not a folder; put it into a folder and share that", shown(path));
     let mut folder = Folder::read(home, Path::new(path), &dir, home.session.mark_now().await?, reporter).await?;
     folder.preflight(false, reporter).await?;
+    privacy::confirm_private_entries(&dir, &folder.inventory, reporter).await?;
 
     let copy = home.in_share(share.namespace, 0).await?;
     let before = version_id(&copy.session.mark_now().await?);
