@@ -8,6 +8,7 @@
 mod account;
 mod acl;
 mod admin;
+mod assumptions;
 mod attr;
 mod author;
 mod burst;
@@ -42,6 +43,7 @@ pub use admin::{
     Admin, AdminOutcome, AdminReply, AdminRequest, NewCredential, NewUser, SealedNamespaceKey, ServerInfo, UserInfo,
     UserName,
 };
+pub use assumptions::{Assumptions, Guard, Unchanged};
 pub use attr::{Attr, FileKind, Owner};
 pub use author::{Author, VersionAuthors};
 pub use burst::Burst;
@@ -106,6 +108,9 @@ pub struct Request {
     /// all its changes then. The request recalls none of its delegations, and gets no lease on them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lender: Option<SessionId>,
+    /// From machine version 9, on a change that is not `local`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assumes: Option<Box<Assumptions>>,
 }
 
 impl Request {
@@ -114,7 +119,17 @@ impl Request {
 
     /// A request with a single operation that is neither completed locally nor replayed.
     pub fn bare(acked: Acked, time: Time, op: Op) -> Request {
-        Request { acked, time, op, local: false, then: Vec::new(), seen: None, done_in: None, lender: None }
+        Request {
+            acked,
+            time,
+            op,
+            local: false,
+            then: Vec::new(),
+            seen: None,
+            done_in: None,
+            lender: None,
+            assumes: None,
+        }
     }
 }
 

@@ -121,6 +121,8 @@ bugs! {
     RemovedAfterRefused,
     /// machine: a replayed change overtakes an earlier replayed change that is queued
     AgainOvertaken,
+    /// machine: a job's change is applied although its path or file has changed since the listing
+    IgnoreGuards,
     /// loop: a checkpoint's offset is one record too high
     CheckpointOffByOne,
     /// loop: a restarted server applies one record twice

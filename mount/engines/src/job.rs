@@ -6,20 +6,23 @@
 
 mod execute;
 pub mod mass_deletion;
+mod moved;
 mod node;
 pub mod plan;
 mod quota;
 mod removal;
 mod survey;
 
-pub use node::{Node, Place, Source, mtime_of, only_mtime};
+pub use node::{Check, Node, Place, Source, mtime_of, only_mtime};
 pub use removal::Removal;
 
+use crate::remote::RemoteError;
 use crate::report::{Failures, Reporter};
 use anyhow::{Error, Result};
 use indicatif::ProgressBar;
 use plan::{Attributes, Facts, Policy};
 use proto::Name;
+use proto::message::Guard;
 use std::cell::{Cell, OnceCell};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -208,6 +211,27 @@ impl Step {
     /// [`Step::dir`] for a step that is being carried out.
     pub fn parent(&self) -> &Place {
         self.dir().expect("a step runs after its directory is created")
+    }
+
+    /// The guards for a change that gives the target's name a new entry. A local target has none.
+    pub fn name_guards(&self) -> Result<Vec<Guard>, RemoteError> {
+        match self.dir() {
+            Some(Place::Remote(tree, dir)) => tree.guard_parent(self.path.as_os_str(), *dir),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// The guards for a change of the target's attributes. An old mtime would hide a later edit of a file.
+    pub fn attribute_guards(&self) -> Result<Vec<Guard>> {
+        if let Some(Place::Remote(tree, dir)) = self.own_dir() {
+            return Ok(tree.guard(self.path.as_os_str(), *dir)?);
+        }
+        let mut guards = self.name_guards()?;
+        if let Some(listed) = self.ends.target.as_ref().and_then(Node::entry) {
+            let (_, dir, name) = self.parent().slot(&self.path)?;
+            guards.push(Guard::content(dir, name, &listed.attr));
+        }
+        Ok(guards)
     }
 
     /// Takes over the directory that the caller has just created for this step.

@@ -158,6 +158,6 @@ fn refusal_errno(refusal: Refusal) -> i32 {
         Refusal::NotUnderstood => libc::ENOTSUP,
         Refusal::UserExists => libc::EEXIST,
         Refusal::NoSuchUser => libc::ENOENT,
-        Refusal::Conflict => libc::EAGAIN,
+        Refusal::Conflict | Refusal::Moved => libc::EAGAIN,
     }
 }

@@ -88,6 +88,9 @@ impl Error {
             kind @ (ErrorKind::IsADirectory | ErrorKind::InvalidInput) if error.is::<Error>() => {
                 Error::new(kind, error)
             }
+            kind if matches!(error.downcast_ref(), Some(RemoteError::Moved { .. } | RemoteError::Changed { .. })) => {
+                Error::new(kind, error)
+            }
             // Reword these errors, because the engines' messages name commands and flags.
             kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
             kind @ ErrorKind::CrossesShares => {
@@ -166,6 +169,7 @@ fn remote_kind(error: &RemoteError) -> ErrorKind {
             ErrorKind::InvalidInput
         }
         RemoteError::Failed { why, .. } | RemoteError::LockedShare { why, .. } => session_kind(why),
+        RemoteError::Moved { .. } | RemoteError::Changed { .. } => ErrorKind::Changed,
         RemoteError::Expired { .. } => ErrorKind::Expired,
         RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
         RemoteError::HasMembers { .. } => ErrorKind::HasMembers,
@@ -204,7 +208,7 @@ fn refusal_kind(refusal: Refusal) -> ErrorKind {
         Refusal::NotPermitted => ErrorKind::PermissionDenied,
         Refusal::QuotaExceeded => ErrorKind::QuotaExceeded,
         Refusal::NoSpace => ErrorKind::StorageFull,
-        Refusal::Conflict | Refusal::Overtaken => ErrorKind::Changed,
+        Refusal::Conflict | Refusal::Overtaken | Refusal::Moved => ErrorKind::Changed,
         Refusal::NotUnderstood => ErrorKind::Unsupported,
         Refusal::SessionEnded | Refusal::Again => ErrorKind::Unavailable,
         _ => ErrorKind::Other,

@@ -124,7 +124,7 @@ impl Kfs {
 
     /// Creates or replaces a file atomically.
     pub fn write(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> Result<()> {
-        let mut writer = self.create(path)?;
+        let mut writer = Writer::at_path(&self.connection, new_path(path.as_ref())?)?;
         writer.write_all(content.as_ref())?;
         writer.commit()
     }
@@ -153,7 +153,7 @@ impl Kfs {
         reader::ensure_file(&source)?;
         self.connection.run(to, async |home| {
             let place = writer::find_place(home, to).await?;
-            let target = writer::target_at(&place, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
+            let target = writer::target_at(&place, to, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
             let (namespace, progress) = (self.connection.namespace(&place.tree), ProgressBar::hidden());
             namespace.durably(Box::pin(namespace.uploader.copy(&source, &target, &progress))).await
         })
@@ -228,11 +228,13 @@ impl Kfs {
     }
 
     async fn rename_in(&self, home: &Tree, from: &OsStr, to: &OsStr) -> anyhow::Result<()> {
-        let Move { source, from: old, to: new } = Box::pin(home.plan_move(from, to)).await?;
+        let planned = Box::pin(home.plan_move(from, to)).await?;
+        let guards = planned.guards(to)?;
+        let Move { source, from: old, to: new } = planned;
         anyhow::ensure!(old.0.namespace() == new.dir.namespace(), RemoteError::CrossShare { path: shown(from) });
         anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
         let namespace = self.connection.namespace(&new.tree);
-        namespace.durably(namespace.uploader.rename(old, (new.dir, new.name), Overwrite::Always)).await
+        namespace.durably(namespace.uploader.rename_if(old, (new.dir, new.name), Overwrite::Always, guards)).await
     }
 
     async fn remove_in(&self, home: &Tree, path: &OsStr) -> anyhow::Result<()> {

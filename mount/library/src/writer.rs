@@ -51,6 +51,15 @@ pub(crate) enum Intent {
     Update,
 }
 
+/// What a writer keeps to if its directory is renamed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Binding {
+    /// The commit fails.
+    Path,
+    /// The file moves too, like an open one on a disk.
+    Directory,
+}
+
 impl Writer {
     /// Publishes the file atomically, and returns when it is durable. Fails if any write has failed.
     pub fn commit(mut self) -> Result<()> {
@@ -66,12 +75,30 @@ impl Writer {
         Ok(Writer::open(connection, path, intent, 0o666)?.0)
     }
 
+    /// A writer for one call, whose file does not follow a renamed directory.
+    pub(super) fn at_path(connection: &Arc<Connection>, path: &OsStr) -> Result<Writer> {
+        Ok(Writer::open_with(connection, path, Intent::Replace, 0o666, Binding::Path)?.0)
+    }
+
     /// Also returns the size of the file that an append or an update continues.
     pub(super) fn open(connection: &Arc<Connection>, path: &OsStr, intent: Intent, mode: u32) -> Result<(Writer, u64)> {
+        Writer::open_with(connection, path, intent, mode, Binding::Directory)
+    }
+
+    fn open_with(
+        connection: &Arc<Connection>,
+        path: &OsStr,
+        intent: Intent,
+        mode: u32,
+        binding: Binding,
+    ) -> Result<(Writer, u64)> {
         let (namespace, target, old_size) = connection.run(path, async |home| {
             let place = find_place(home, path).await?;
             let overwrite = if intent == Intent::Create { Overwrite::Never } else { Overwrite::Always };
-            let mut target = target_at(&place, mode & !umask(), overwrite)?;
+            let mut target = target_at(&place, path, mode & !umask(), overwrite)?;
+            if binding == Binding::Directory {
+                target.guards.clear();
+            }
             let mut old = None;
             if matches!(intent, Intent::Append | Intent::Update) {
                 old = place.existing;
@@ -139,14 +166,15 @@ pub(super) async fn find_place(home: &Tree, path: &OsStr) -> anyhow::Result<Dest
     Ok(place.ok_or(SessionError::Refused(Refusal::IsDirectory))?)
 }
 
-pub(super) fn target_at(place: &Destination, mode: u32, overwrite: Overwrite) -> anyhow::Result<Target> {
+pub(super) fn target_at(place: &Destination, path: &OsStr, mode: u32, overwrite: Overwrite) -> anyhow::Result<Target> {
     let inherit = match &place.existing {
         None => Inherit::Nothing,
         Some(_) if matches!(overwrite, Overwrite::Never) => bail!(SessionError::Refused(Refusal::Exists)),
         Some(old) if old.kind == FileKind::Dir => bail!(SessionError::Refused(Refusal::IsDirectory)),
         Some(_) => Inherit::All,
     };
-    Ok(Target { dir: place.dir, name: place.name.clone(), mode, mtime: None, overwrite, inherit })
+    let guards = place.tree.guard_parent(path, place.dir)?;
+    Ok(Target { dir: place.dir, name: place.name.clone(), mode, mtime: None, overwrite, inherit, guards })
 }
 
 async fn upload(

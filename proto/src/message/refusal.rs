@@ -78,4 +78,7 @@ pub enum Refusal {
     /// The state that the request was based on has changed. Read it again and retry.
     #[error("changed concurrently; try again")]
     Conflict,
+    /// A [`super::Guard`]'s path no longer leads to its inode, which has another one.
+    #[error("it or a directory above it was moved meanwhile")]
+    Moved,
 }

@@ -3,12 +3,12 @@
 //! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
 //! modifier always fits its operation.
 
-use super::features::{has_lenders, is_understood};
+use super::features::{has_assumptions, has_lenders, is_understood};
 use bytes::Bytes;
 use proto::message::{
-    AccountRequest, Acked, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest,
-    InitialContent, Lock, Mark, NewContent, Op, Outcome, Overwrite, Owner, PathLookup, Preflight, Publish, Refusal,
-    Relocate, RenameHow, Request, Response, Upload, View,
+    AccountRequest, Acked, Assumptions, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest,
+    HistoryRequest, InitialContent, Lock, Mark, NewContent, Op, Outcome, Overwrite, Owner, PathLookup, Preflight,
+    Publish, Refusal, Relocate, RenameHow, Request, Response, Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -76,6 +76,7 @@ pub struct DecodedRequest {
     pub seen: Option<Position>,
     pub done_in: Option<SessionId>,
     pub lender: Option<SessionId>,
+    pub assumes: Option<Box<Assumptions>>,
 }
 
 /// A client's request with its payload, timestamps and log position, ready to execute or queue.
@@ -96,6 +97,7 @@ pub struct ClientRequest {
     pub seen: Option<Position>,
     /// See [`Request::done_in`].
     pub done_in: Option<SessionId>,
+    pub assumes: Option<Box<Assumptions>>,
 
     /// While a deferred read runs: the delegation holder that has just flushed its changes for it.
     pub flushed: Option<SessionId>,
@@ -131,9 +133,11 @@ struct StoredRequest {
     seen: Option<Position>,
     #[serde(default)]
     done_in: Option<SessionId>,
-    /// Omitted when absent, which keeps version-1 dumps unchanged.
+    /// Omitted when it and the next field are absent, which keeps earlier dumps unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    extension: Option<Extension>,
+    extension: Option<Option<Extension>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    assumes: Option<Box<Assumptions>>,
 }
 
 impl ClientRequest {
@@ -211,7 +215,8 @@ impl ClientRequest {
         let payloads = self.payload.len() + self.then.iter().map(|later| later.payload.len()).sum::<usize>();
         // Checkpoints store this size, so a call counts as it does on the wire.
         let carrier = if self.op().is_none() { Extension::CARRIER.bytes() } else { 0 };
-        (carrier + self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
+        let assumptions = self.assumes.as_deref().map_or(0, Assumptions::bytes);
+        (carrier + assumptions + self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
     }
 
     /// Makes a request fit to wait. It must equal its form in a checkpoint, and not keep its whole log record in memory.
@@ -253,14 +258,21 @@ impl DecodedRequest {
         if !is_understood(&request, extension.as_ref(), version) {
             return Err(Refusal::NotUnderstood);
         }
-        let Request { op, acked, time, local, then, seen, done_in, lender } = request;
+        let Request { op, acked, time, local, then, seen, done_in, lender, assumes } = request;
         let command = Command::from_wire(op, extension)?;
         if local && !matches!(command, Command::Op(_, None | Some(Modifier::Reserved))) {
             return Err(Refusal::Invalid);
         }
         let only_reads = matches!(command, Command::Barrier | Command::Op(Op::View(_), None | Some(Modifier::Path(_))));
         let lender = lender.filter(|_| only_reads && has_lenders(version));
-        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in, lender })
+        let assumes = if has_assumptions(version) { assumes } else { None };
+        if let Some(assumes) = &assumes {
+            let is_awaited_change = !local && command.op().is_some_and(Op::outlives_session);
+            if !is_awaited_change || !assumes.is_within_limits() {
+                return Err(Refusal::Invalid);
+            }
+        }
+        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in, lender, assumes })
     }
 }
 
@@ -405,9 +417,11 @@ impl Modifier {
 
 impl From<ClientRequest> for StoredRequest {
     fn from(request: ClientRequest) -> StoredRequest {
-        let ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, .. } = request;
+        let ClientRequest { command, payload, sent, time, request_at, local, then, seen, done_in, assumes, .. } =
+            request;
         let (op, extension) = command.into_wire();
-        StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension }
+        let extension = if assumes.is_some() { Some(extension) } else { extension.map(Some) };
+        StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension, assumes }
     }
 }
 
@@ -415,8 +429,10 @@ impl TryFrom<StoredRequest> for ClientRequest {
     type Error = &'static str;
 
     fn try_from(stored: StoredRequest) -> Result<ClientRequest, Self::Error> {
-        let StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension } = stored;
-        let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
+        let StoredRequest { op, payload, sent, time, request_at, local, then, seen, done_in, extension, assumes } =
+            stored;
+        let command =
+            Command::from_wire(op, extension.flatten()).or(Err("a queued request has an invalid extension"))?;
         Ok(ClientRequest {
             command,
             payload,
@@ -427,6 +443,7 @@ impl TryFrom<StoredRequest> for ClientRequest {
             then,
             seen,
             done_in,
+            assumes,
             flushed: None,
             lender: None,
         })

@@ -8,7 +8,7 @@ use proto::message::{
 };
 
 /// The newest state machine version that this program supports. A `Version` record upgrades the state, at most to this.
-pub const MACHINE_VERSION: u32 = 8;
+pub const MACHINE_VERSION: u32 = 9;
 
 /// Servers raise a lower version to this before they serve. Earlier rules remain only to replay old logs.
 pub const MIN_SERVED_VERSION: u32 = 7;
@@ -119,6 +119,8 @@ pub enum Feature {
     EagerSessions,
     /// A change gets the delegation that it has freed, unless sessions take turns there.
     Turns,
+    /// A change can say what its job assumed.
+    Assumptions,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -160,6 +162,7 @@ impl Feature {
             | Self::PrivateHomes
             | Self::EqualAllowances => 8,
             Self::Publishing | Self::Layouts | Self::EagerSessions | Self::Turns => 8,
+            Self::Assumptions => 9,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareHandover::MACHINE_VERSION,
@@ -189,6 +192,11 @@ pub fn is_understood(request: &Request, extension: Option<&Extension>, version: 
 /// Whether reads heed [`Request::lender`]. Earlier servers ignore that field.
 pub fn has_lenders(version: u32) -> bool {
     Feature::EagerSessions.is_in(version)
+}
+
+/// Whether changes heed [`Request::assumes`]. Earlier servers ignore that field.
+pub fn has_assumptions(version: u32) -> bool {
+    Feature::Assumptions.is_in(version)
 }
 
 fn first_version_with(extension: &Extension) -> u32 {

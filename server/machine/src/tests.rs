@@ -10,6 +10,7 @@ mod displaced;
 mod extension;
 mod feed;
 mod group;
+mod guards;
 mod history;
 mod hostile;
 mod initial_content;
@@ -73,7 +74,7 @@ fn chmod(ino: Ino, mode: u32) -> Op {
 fn full_batch(ino: Ino) -> Request {
     let (time, op) = (Time::default(), chmod(ino, 0o600));
     let then = vec![BatchedChange { time, op: op.clone(), payload_bytes: 0 }; Request::MAX_THEN];
-    Request { acked: Acked::default(), time, op, local: true, then, seen: None, done_in: None, lender: None }
+    Request { local: true, then, ..Request::bare(Acked::default(), time, op) }
 }
 
 struct World {

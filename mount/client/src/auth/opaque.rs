@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use zeroize::Zeroizing;
 
 /// The first machine version that understands every request of this client, which has no fallbacks.
-const NEEDED_MACHINE_VERSION: u32 = 8;
+const NEEDED_MACHINE_VERSION: u32 = 9;
 
 /// Silence after which a login's frame is sent again; doubled each time.
 const RESEND_AFTER: Duration = Duration::from_secs(1);

@@ -4,8 +4,8 @@ use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
-    AccountRequest, Acked, Attr, BatchedChange, Extension, FeedRequest, HistoryRequest, Lease, Op, Outcome, Overwrite,
-    Preflight, Relocate, Request, SessionOp, Upload,
+    AccountRequest, Acked, Assumptions, Attr, BatchedChange, Extension, FeedRequest, HistoryRequest, Lease, Op,
+    Outcome, Overwrite, Preflight, Relocate, Request, SessionOp, Upload,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -41,6 +41,7 @@ pub(crate) struct Entry<W> {
     pub waiter: Option<W>,
     pub op: Op,
     pub extension: Option<Box<Extension>>,
+    pub assumes: Option<Box<Assumptions>>,
     pub payload: Bytes,
     pub time: Time,
     pub journaled: Option<Journaled>,
@@ -87,6 +88,7 @@ impl<W> Entry<W> {
             waiter: None,
             op,
             extension: None,
+            assumes: None,
             payload: Bytes::new(),
             time: Time::default(),
             journaled: None,
@@ -137,7 +139,19 @@ impl<W> Entry<W> {
         let then = then.collect();
         let seen = self.seen.filter(|_| self.needs_conflict_check());
         let (op, done_in) = (take_op(&mut self.op), self.done_in);
-        (Request { acked, time: self.time, op, local: self.local, then, seen, done_in, lender: self.lender }, payload)
+        let assumes = self.assumes.clone();
+        let request = Request {
+            acked,
+            time: self.time,
+            op,
+            local: self.local,
+            then,
+            seen,
+            done_in,
+            lender: self.lender,
+            assumes,
+        };
+        (request, payload)
     }
 
     /// Whether the server must check a carried-over change against other clients' later changes. A create or link whose
@@ -184,10 +198,18 @@ impl<W> Entry<W> {
             // Later changes and open files use this number.
             new.ino = Some(attr.ino);
         }
+        let mut assumes = self.assumes.clone();
+        // The guards held when the server acknowledged the change. A second check keeps data only from a deletion.
+        if let Some(assumes) = &mut assumes
+            && !matches!(op, Op::Delete(_))
+        {
+            assumes.guards.clear();
+        }
         // The copy is bound to no session: a write under a lock was valid when the server acknowledged it.
         Entry {
             payload: self.payload.clone(),
             extension: self.extension.clone(),
+            assumes,
             time: self.time,
             journaled: self.journaled,
             seen: self.seen,

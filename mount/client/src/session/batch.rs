@@ -44,13 +44,13 @@ impl Batcher {
     /// caller delays no other.
     pub async fn submit(&self, session: &Session, request: Request) -> Submitted {
         let (caller, mut submitted) = session.begin(&request);
-        let Request { op, payload, extension, .. } = request;
+        let Request { op, payload, extension, assumes, .. } = request;
         let (order_sender, order) = oneshot::channel();
         let (waiter, time) = (Some(caller), session.context.now());
         let (number, is_full) = {
             let mut batch = lock(&self.0);
             batch.entries.push((
-                Entry { waiter, extension, payload, time, ..Entry::internal(op, monotonic_ms()) },
+                Entry { waiter, extension, assumes, payload, time, ..Entry::internal(op, monotonic_ms()) },
                 order_sender,
             ));
             (batch.number, batch.entries.len() >= MAX_REQUESTS)

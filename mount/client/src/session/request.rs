@@ -6,7 +6,7 @@ use crate::journal::AdoptedEntry;
 use crate::types::{RequestOptions, SessionPosition};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{Extension, Op, SessionOp, Upload, View};
+use proto::message::{Assumptions, Extension, Op, SessionOp, Upload, View};
 
 /// Converts from an [`Op`], a [`View`], a [`SessionOp`], or an [`Extension`] that is a call.
 pub struct Request {
@@ -15,6 +15,7 @@ pub struct Request {
     /// `None` for a request that is made now and valid in any session.
     pub(super) options: Option<RequestOptions>,
     pub(super) extension: Option<Box<Extension>>,
+    pub(super) assumes: Option<Box<Assumptions>>,
     pub(super) origin: Origin,
     pub(super) is_counted: bool,
 }
@@ -37,7 +38,15 @@ pub(super) enum Origin {
 
 impl Request {
     pub fn new(op: Op) -> Request {
-        Request { op, payload: Bytes::new(), options: None, extension: None, origin: Origin::Plain, is_counted: true }
+        Request {
+            op,
+            payload: Bytes::new(),
+            options: None,
+            extension: None,
+            assumes: None,
+            origin: Origin::Plain,
+            is_counted: true,
+        }
     }
 
     /// Adds raw bytes after the request.
@@ -52,6 +61,15 @@ impl Request {
     /// A request with a modifier is not journaled, and takes no options.
     pub fn with_modifier(self, modifier: impl Into<Option<Extension>>) -> Request {
         Request { extension: modifier.into().map(Box::new), ..self }
+    }
+
+    /// Like a modifier, assumptions keep a request out of the journal.
+    pub fn assuming(self, assumes: impl Into<Assumptions>) -> Request {
+        let assumes = assumes.into();
+        if assumes == Assumptions::default() {
+            return self;
+        }
+        Request { assumes: Some(Box::new(assumes)), ..self }
     }
 
     /// Its caller waits for the reply, and calls [`super::Requests::withdraw`] if it gives up.

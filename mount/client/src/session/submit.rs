@@ -90,11 +90,11 @@ impl Session {
         state: &mut State,
         now_ms: u64,
         waiter: Option<Caller>,
-        Request { op, payload, options, extension, origin, .. }: Request,
+        Request { op, payload, options, extension, assumes, origin, .. }: Request,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
         let options = options.unwrap_or_else(|| self.context.request_options());
-        if extension.is_none() {
+        if extension.is_none() && assumes.is_none() {
             let options = self.checked_options(state, &op, options);
             return self.journal_and_submit(state, now_ms, (waiter, op, payload), options, origin, actions);
         }
@@ -103,7 +103,7 @@ impl Session {
         }
         // On replay, the server needs `seen` to refuse a rename after a failed write.
         let (time, seen) = (options.time, state.core.status().position().seen);
-        let entry = Entry { waiter, extension, payload, time, seen, ..Entry::internal(op, now_ms) };
+        let entry = Entry { waiter, extension, assumes, payload, time, seen, ..Entry::internal(op, now_ms) };
         (false, state.core.submit(now_ms, entry, actions))
     }
 

@@ -1,13 +1,15 @@
 //! Applies a plan. This is the one place that keeps these guarantees, outside sync and mounts:
 //!
 //! * A job ends only when its changes are stored.
+//! * The server applies each change only at its path, and deletes only the versions that the job has selected.
 //! * A bad entry is named, and stops only what lies in it.
 //! * A directory has its mode before it gets entries.
 //! * A mirror's mass deletion and the loss of a later edit need consent.
 
+use super::moved::MovedDirs;
 use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
 use super::survey::{Pair, Survey};
-use super::{Carrier, Copied, Effect, Job, Node, Place, Selection, Step, quota};
+use super::{Carrier, Check, Copied, Effect, Job, Node, Place, Selection, Step, quota};
 use crate::remote::session::SessionError;
 use crate::remote::{Advised, RemoteError, Tree, VISITS_IN_FLIGHT, files_in_flight};
 use crate::report::Work;
@@ -17,7 +19,7 @@ use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_client::{LossMark, Unconfirmed};
 use proto::NamespaceId;
-use proto::message::{Refusal, Relocate};
+use proto::message::Refusal;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -31,7 +33,8 @@ const MAX_NAMED_FILES: usize = 20;
 struct Run<'a> {
     job: &'a Job<'a>,
     explain: &'a dyn Fn(Error) -> Error,
-    guard: Option<&'a Relocate>,
+    check: Check<'a>,
+    moved: MovedDirs,
     /// Each changed namespace, with a mark from before its first change.
     changed: RefCell<BTreeMap<NamespaceId, (Tree, LossMark)>>,
 }
@@ -46,7 +49,8 @@ struct Writes<'a, S, C> {
 impl Job<'_> {
     /// Fails only after an outage, or if no file fits the quota. Bad entries go to [`Job::failures`].
     pub async fn run(&self, steps: &[Step], selection: &impl Selection, carrier: &impl Carrier) -> Result<()> {
-        let run = Run { job: self, explain: &|error| carrier.explain(error), guard: None, changed: RefCell::default() };
+        let explain = |error| carrier.explain(error);
+        let run = Run::new(self, Check::Version, &explain);
         let writes = Writes { run: &run, survey: Survey::new(self, selection), carrier };
         for step in steps {
             match step.action {
@@ -80,13 +84,8 @@ impl Job<'_> {
     }
 
     /// [`Job::run`] for a plan without sources.
-    pub async fn remove(&self, steps: &[Step], explain: &dyn Fn(Error) -> Error) -> Result<()> {
-        Run { job: self, explain, guard: None, changed: RefCell::default() }.remove_all(steps).await
-    }
-
-    /// [`Job::remove`] during the move of a folder into a share. The server refuses each removal once `guard` has ended.
-    pub async fn remove_guarded(&self, steps: &[Step], guard: Option<&Relocate>) -> Result<()> {
-        Run { job: self, explain: &|error| error, guard, changed: RefCell::default() }.remove_all(steps).await
+    pub async fn remove(&self, steps: &[Step], check: Check<'_>, explain: &dyn Fn(Error) -> Error) -> Result<()> {
+        Run::new(self, check, explain).remove_all(steps).await
     }
 
     pub fn attributes(&self, step: &Step) -> Attributes {
@@ -100,7 +99,11 @@ impl Job<'_> {
     }
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(job: &'a Job<'a>, check: Check<'a>, explain: &'a dyn Fn(Error) -> Error) -> Run<'a> {
+        Run { job, explain, check, moved: MovedDirs::default(), changed: RefCell::default() }
+    }
+
     async fn remove_all(&self, steps: &[Step]) -> Result<()> {
         self.remove(plan::removals(steps)).await?;
         self.confirm().await
@@ -114,14 +117,15 @@ impl Run<'_> {
         for mut batch in plan::bottom_up(steps) {
             // The failure below a kept directory has been named.
             batch.retain(|step| !kept.contains(&step.path));
-            let remove = |step| async move { (step, self.remove_one(step).await) };
+            let remove = |step| async move { (step, self.moved.unless_moved(step, self.remove_one(step)).await) };
             let mut results = stream::iter(batch).map(remove).buffered(VISITS_IN_FLIGHT);
             while let Some((step, result)) = results.next().await {
                 progress.inc(1);
-                step.ends.is_removed.set(result.is_ok());
+                step.ends.is_removed.set(matches!(result, Ok(Some(_))));
                 match result {
-                    Ok(true) => self.job.settings.report(Effect::Delete, &step.path, step.has_dir_target(), 0),
-                    Ok(false) => {}
+                    Ok(Some(true)) => self.job.settings.report(Effect::Delete, &step.path, step.has_dir_target(), 0),
+                    Ok(Some(false)) => {}
+                    Ok(None) => kept.add(&step.path),
                     Err(error) => {
                         kept.add(&step.path);
                         self.check(Err(error))?;
@@ -137,7 +141,7 @@ impl Run<'_> {
         let node = step.ends.folder.as_ref().or(step.ends.target.as_ref());
         let (node, dir) = node.zip(step.dir()).expect("only a listed entry is deleted");
         if self.will_change(step) {
-            return node.remove(dir, &step.path, self.guard).await;
+            return node.remove(dir, &step.path, self.check).await;
         }
         if let Node::Folder(child) = node {
             child.refuse_members().await?;
@@ -227,9 +231,10 @@ impl Run<'_> {
         in_flight: usize,
         work: impl Fn(&'s Step) -> F,
     ) -> Result<()> {
-        let mut results = stream::iter(steps).map(work).buffer_unordered(in_flight);
+        let attempt = |step| self.moved.unless_moved(step, work(step));
+        let mut results = stream::iter(steps).map(attempt).buffer_unordered(in_flight);
         while let Some(result) = results.next().await {
-            self.check(result)?;
+            self.check(result.map(drop))?;
             tokio::task::coop::consume_budget().await;
         }
         Ok(())
@@ -332,14 +337,14 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
     ) -> Result<Vec<&'s Step>> {
         let copy = |step: &&'s Step| {
             let step = *step;
-            async move { (step, self.copy(step, progress).await) }
+            async move { (step, self.run.moved.unless_moved(step, self.copy(step, progress)).await) }
         };
         let mut results = stream::iter(files).map(copy).buffered(in_flight);
         let mut refused = Vec::new();
         while let Some((step, result)) = results.next().await {
             match result {
                 Err(error) if quota::is_exceeded(&error) => refused.push(step),
-                result => self.run.check(result)?,
+                result => self.run.check(result.map(drop))?,
             }
         }
         Ok(refused)

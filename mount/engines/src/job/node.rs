@@ -6,7 +6,7 @@ use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, name
 use crate::report::{Reporter, Vanished};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
-use proto::message::{AttrChange, Delete, Expected, Extension, FileKind, Op, Refusal, Relocate, Upload};
+use proto::message::{Attr, AttrChange, Delete, Expected, Extension, FileKind, Guard, Op, Refusal, Relocate, Upload};
 use proto::{Ino, Name, Time};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use std::collections::BTreeMap;
@@ -44,6 +44,17 @@ pub struct Source {
 pub enum Place {
     Local,
     Remote(Tree, Ino),
+}
+
+/// What the server checks before it removes an entry.
+#[derive(Clone, Copy)]
+pub enum Check<'a> {
+    /// The entry's directory, and the entry if it is one, are still at their paths.
+    Path,
+    /// In addition, a file is still the listed version.
+    Version,
+    /// This move of a folder into a share is still running. Its steps do not have the paths of their entries.
+    Relocation(Option<&'a Relocate>),
 }
 
 #[derive(Default)]
@@ -138,19 +149,10 @@ impl Node {
     }
 
     /// Deletes this file or empty directory from `dir`. False if it is gone already.
-    ///
-    /// A local file, and one that was listed at a mark, stays if another has taken its place since. A `guard`
-    /// replaces that check.
-    pub(super) async fn remove(&self, dir: &Place, path: &Path, guard: Option<&Relocate>) -> Result<bool> {
+    pub(super) async fn remove(&self, dir: &Place, path: &Path, check: Check<'_>) -> Result<bool> {
         let removed = match (self, dir) {
             (Node::Remote(entry), Place::Remote(tree, dir)) => {
-                let (dir, name) = (*dir, name_of(path)?);
-                let delete = if entry.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-                let is_checked = tree.is_past() && !entry.is_dir();
-                let check = is_checked.then(|| Extension::Checked(Expected::of(Some(&entry.attr))));
-                let request =
-                    tree.session.request(Op::Delete(delete), guard.cloned().map(Extension::Relocate).or(check));
-                request.await.map(drop).map_err(RemoteError::call(path.as_os_str()))
+                remove_remote(&entry.attr, tree, (*dir, name_of(path)?), path.as_os_str(), check).await
             }
             (Node::Folder(child), Place::Remote(_, dir)) => child.remove((*dir, name_of(path)?)).await,
             _ => return self.remove_local(path).with_context(|| format!("cannot delete {}", shown(path))),
@@ -263,17 +265,19 @@ impl Place {
         Ok((existing.open().await?, false))
     }
 
-    /// Changes this inode, which is at `path`.
+    /// Changes this inode, which is at `path`. A remote one needs the guards of its step.
     pub async fn set(
         &self,
         path: &Path,
+        guards: Vec<Guard>,
         Attributes { mode, mtime }: Attributes,
         reporter: &dyn Reporter,
     ) -> Result<()> {
         if let Place::Remote(tree, ino) = self {
             let change = AttrChange { mode, mtime, ..AttrChange::default() };
             if change != AttrChange::default() {
-                tree.call(path.as_os_str(), Op::Upload(Upload::Setattr { ino: *ino, change })).await?;
+                let set = Op::Upload(Upload::Setattr { ino: *ino, change });
+                tree.change(path.as_os_str(), set, None, guards).await.map_err(as_changed)?;
             }
             return Ok(());
         }
@@ -286,6 +290,44 @@ impl Place {
         let Some(mtime) = mtime else { return Ok(()) };
         let set = rustix::fs::utimensat(CWD, path, &only_mtime(mtime), AtFlags::SYMLINK_NOFOLLOW);
         set.map_err(std::io::Error::from).with_context(|| format!("cannot write {}", shown(path)))
+    }
+}
+
+async fn remove_remote(
+    listed: &Attr,
+    tree: &Tree,
+    (dir, name): (Ino, Name),
+    path: &OsStr,
+    check: Check<'_>,
+) -> Result<(), RemoteError> {
+    let is_dir = listed.kind == FileKind::Dir;
+    let mut modifier = None;
+    let guards = match check {
+        Check::Relocation(step) => {
+            modifier = step.cloned().map(Extension::Relocate);
+            Vec::new()
+        }
+        _ if is_dir => tree.guard(path, listed.ino)?,
+        Check::Path => tree.guard_parent(path, dir)?,
+        Check::Version => {
+            // After a restore or a move, a program may still write to the file. The server then keeps that write.
+            if tree.is_past() {
+                modifier = Some(Extension::Checked(Expected::of(Some(listed))));
+            }
+            let mut guards = tree.guard_parent(path, dir)?;
+            guards.push(Guard::content_and_mtime(dir, name.clone(), listed));
+            guards
+        }
+    };
+    let delete = if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
+    tree.change(path, Op::Delete(delete), modifier, guards).await.map(drop).map_err(as_changed)
+}
+
+/// Words the refusal by a guard on a file's version.
+fn as_changed(error: RemoteError) -> RemoteError {
+    match error {
+        RemoteError::Refused { path, refusal: Refusal::Conflict } => RemoteError::Changed { path },
+        error => error,
     }
 }
 

@@ -4,7 +4,7 @@
 //! folder with members is emptied, but stays.
 
 use super::plan::{Extras, Policy};
-use super::{Extra, Fate, Job, Node, Place, Selection, Settings, Source, Top};
+use super::{Check, Extra, Fate, Job, Node, Place, Selection, Settings, Source, Top};
 use crate::remote::{RemoteError, Tree, names, refuse_dot};
 use crate::report::{Failures, Reporter, Silent};
 use anyhow::Result;
@@ -16,7 +16,7 @@ use std::path::Path;
 #[derive(Clone, Copy, Default)]
 pub struct Removal<'a> {
     pub recursive: bool,
-    /// Without it, everything goes.
+    /// Without it, everything goes. With it, a file goes only in the version that it has seen.
     pub select: Option<&'a dyn Fn(Extra<'_>) -> Fate>,
     pub settings: Settings<'a>,
 }
@@ -64,7 +64,8 @@ impl Removal<'_> {
 
         let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
         let job = Job { policy, settings: self.settings, reporter, failures };
-        job.remove(&job.plan(tops, self).await?, &|error| error).await?;
+        let check = if self.select.is_some() { Check::Version } else { Check::Path };
+        job.remove(&job.plan(tops, self).await?, check, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
             let shares = home.session.shares().await.map_err(RemoteError::call(&root.path))?;
             let share = shares.iter().find(|share| share.namespace == root.attr.ino.namespace());

@@ -2,9 +2,9 @@
 
 use super::place::SHARED;
 use super::tree::{Descent, Fetch};
-use super::{Child, RemoteError, Tree, child, means_directory, names, no_directory};
+use super::{Child, RemoteError, Tree, child, means_directory, names, no_directory, path_of};
 use kfs_base::escape::printable;
-use proto::message::{Attr, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
+use proto::message::{Attr, FileKind, Guard, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -69,7 +69,18 @@ impl Tree {
 
     /// Creates a directory that belongs to the namespace's owner.
     pub async fn create_dir(&self, path: &OsStr, (dir, name): (Ino, Name), mode: u32) -> Result<Attr, RemoteError> {
-        self.entry(path, Op::Upload(Upload::Create { dir, name, new: new_inode(FileKind::Dir, mode) })).await
+        self.create_dir_if(path, (dir, name), mode, self.guard_parent(path, dir)?).await
+    }
+
+    async fn create_dir_if(
+        &self,
+        path: &OsStr,
+        (dir, name): (Ino, Name),
+        mode: u32,
+        guards: Vec<Guard>,
+    ) -> Result<Attr, RemoteError> {
+        let create = Op::Upload(Upload::Create { dir, name, new: new_inode(FileKind::Dir, mode) });
+        self.session.ask_if(create, None, guards).await.map_err(RemoteError::call(path))
     }
 
     /// Creates a directory with `mode`. With `parents`, also creates missing ancestors, with 0o777 minus the umask.
@@ -125,8 +136,19 @@ impl Tree {
 }
 
 impl Move {
+    /// The guards for both ends. `to` is the path that the move was planned for.
+    pub fn guards(&self, to: &OsStr) -> Result<Vec<Guard>, RemoteError> {
+        let source = &self.source.listed;
+        let mut guards = source.tree.guard_parent(&source.path, self.from.0)?;
+        let mut for_target = self.to.tree.guard_parent(to, self.to.dir)?;
+        for_target.retain(|guard| !guards.contains(guard));
+        guards.append(&mut for_target);
+        Ok(guards)
+    }
+
     /// Carries out the move within one namespace. `to` is the path that it was planned for.
     pub async fn rename(self, to: &OsStr) -> Result<(), RemoteError> {
+        let guards = self.guards(to)?;
         let Move { source, from: (from_dir, from_name), to: place } = self;
         let from = &source.listed.path;
         if means_directory(to) && !source.is_dir() {
@@ -137,7 +159,7 @@ impl Move {
         }
         let how = RenameHow::Replace;
         let rename = Upload::Rename { from_dir, from: from_name, to_dir: place.dir, to: place.name, how };
-        match place.tree.call(from, Op::Upload(rename)).await {
+        match place.tree.change(from, Op::Upload(rename), None, guards).await {
             Err(RemoteError::Refused { path, refusal: Refusal::Invalid }) => Err(RemoteError::IntoItself { path }),
             // These errors concern the destination.
             Err(RemoteError::Refused { refusal: refusal @ (Refusal::NotDirectory | Refusal::NotEmpty), .. }) => {
@@ -156,9 +178,12 @@ impl MissingDirs {
     /// The last directory gets `mode`. Another client may create them at the same time.
     pub async fn create(&self, path: &OsStr, mode: u32) -> Result<(), RemoteError> {
         let mut dir = self.parent;
+        let all = names(path)?;
+        let existing = all.len() - self.names.len();
         for (number, name) in (1..).zip(&self.names) {
             let mode = if number == self.names.len() { mode } else { 0o777 & !umask() };
-            let made = match self.tree.create_dir(path, (dir, name.clone()), mode).await {
+            let guards = self.tree.guard_parent(&path_of(&all[..existing + number]), dir)?;
+            let made = match self.tree.create_dir_if(path, (dir, name.clone()), mode, guards).await {
                 Err(RemoteError::Refused { refusal: Refusal::Exists, .. }) => {
                     self.tree.entry(path, Op::View(View::Lookup { dir, name: name.clone() })).await?
                 }

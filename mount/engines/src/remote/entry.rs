@@ -117,10 +117,11 @@ impl Child {
     /// Fails for a share that this user cannot open.
     pub async fn open(self) -> Result<Entry, RemoteError> {
         let Some(share) = self.folder else { return Ok(self.listed) };
-        let Entry { tree, path, .. } = self.listed;
+        let Entry { tree, path, attr } = self.listed;
         let open = async move {
-            let share = tree.enter_share(&path, share, names(&path)?.len()).await?;
-            share.conclude(&path, Descent::default()).await
+            let names = names(&path)?;
+            let share = tree.enter_share(&path, share, names.len()).await?;
+            share.behind_link(&tree, &names, attr.ino).conclude(&path, Descent::default()).await
         };
         Box::pin(open).await
     }

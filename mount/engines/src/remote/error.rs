@@ -37,6 +37,10 @@ pub enum RemoteError {
     CrossShare { path: String },
     #[error("{path}: a shared folder with members is emptied, but never removed or replaced; run `kfs unshare` first")]
     HasMembers { path: String },
+    #[error("{path}: it or a directory above it was moved meanwhile, so kfs has left it alone; try again")]
+    Moved { path: String },
+    #[error("{path}: it has changed since it was listed, so it stays")]
+    Changed { path: String },
     #[error(transparent)]
     Connect(#[from] ConnectError),
 }
@@ -64,6 +68,7 @@ impl RemoteError {
             match error.into() {
                 SessionError::Refused(Refusal::NotFound | Refusal::Stale) => RemoteError::NotFound { path },
                 SessionError::Refused(Refusal::NotPermitted) => RemoteError::NotPermitted { path },
+                SessionError::Refused(Refusal::Moved) => RemoteError::Moved { path },
                 SessionError::Refused(refusal) => RemoteError::Refused { path, refusal },
                 why => RemoteError::Failed { path, why },
             }

@@ -103,6 +103,8 @@ pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Res
 pub(super) struct Exit {
     /// Counts that name too.
     pub depth: usize,
+    /// The link to a share, unless the path leads through the virtual directory of all shares.
+    pub link: Option<Ino>,
     /// The target of a link to a share. `None` for the virtual directory of all shares.
     target: Option<Bytes>,
 }
@@ -114,14 +116,14 @@ impl Exit {
             let is_entrance =
                 |name: &Name| name.as_bytes() == ALIAS.as_bytes() || depth == 0 && name.as_bytes() == SHARED.as_bytes();
             let leaves = found.is_in_directory() && names.get(depth).is_some_and(is_entrance);
-            return Ok(leaves.then_some(Exit { depth: depth + 1, target: None }));
+            return Ok(leaves.then_some(Exit { depth: depth + 1, link: None, target: None }));
         };
         let target = home.target_of(link.ino, found.target.clone()).await?;
         // Restoring the backup of a mount can store its `Shared` symlink.
         if target == ALIAS.as_bytes() {
-            return Ok(Some(Exit { depth, target: None }));
+            return Ok(Some(Exit { depth, link: None, target: None }));
         }
-        Ok(is_link_target(&target).then_some(Exit { depth, target: Some(target) }))
+        Ok(is_link_target(&target).then_some(Exit { depth, link: Some(link.ino), target: Some(target) }))
     }
 
     pub fn place(&self, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {

@@ -32,8 +32,12 @@ impl Child {
         if let Some(share) = self.folder {
             Box::pin(self.check_folder(share)).await?;
         }
+        let guards = match self.folder {
+            Some(_) => tree.guard(path, self.listed.attr.ino)?,
+            None => tree.guard_parent(path, dir)?,
+        };
         let delete = if self.listed.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-        tree.call(path, Op::Delete(delete)).await.map(drop)
+        tree.change(path, Op::Delete(delete), None, guards).await.map(drop)
     }
 
     /// Fails for a folder that has members.

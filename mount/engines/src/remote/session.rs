@@ -16,7 +16,7 @@ use kfs_client::{CallError, Client, Request, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Extension, HistoryRequest, HistoryUsage, Mark, Op, Outcome, Refusal, Snapshot, StoredExtent, When,
+    Attr, Extension, Guard, HistoryRequest, HistoryUsage, Mark, Op, Outcome, Refusal, Snapshot, StoredExtent, When,
 };
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -72,10 +72,20 @@ impl From<ReadError> for SessionError {
 impl Session {
     /// Returns the outcome and the reply's payload.
     pub async fn request(&self, op: Op, extension: Option<Extension>) -> Result<(Outcome, Bytes), SessionError> {
+        self.request_if(op, extension, Vec::new()).await
+    }
+
+    /// [`Session::request`] for a change that the server refuses unless the guards hold.
+    pub async fn request_if(
+        &self,
+        op: Op,
+        extension: Option<Extension>,
+        guards: Vec<Guard>,
+    ) -> Result<(Outcome, Bytes), SessionError> {
         let (client, wait_limit) = (self.client(), self.client().patience());
         let wait_limit = if extension.is_some() { wait_limit.bounded(client.timeout()) } else { wait_limit };
         let is_batched = is_per_entry(&op, extension.as_ref());
-        let request = Request::new(op).with_modifier(extension);
+        let request = Request::new(op).with_modifier(extension).assuming(guards);
         let reply = match is_batched {
             true => client.requests().call_batched(request, &wait_limit).await?,
             false => client.requests().call(request, &wait_limit).await?,
@@ -85,7 +95,17 @@ impl Session {
 
     /// Sends a request that returns a `T`.
     pub async fn ask<T: ReplyType>(&self, op: Op, extension: Option<Extension>) -> Result<T, SessionError> {
-        let (outcome, payload) = self.request(op, extension).await?;
+        self.ask_if(op, extension, Vec::new()).await
+    }
+
+    /// [`Session::request_if`] that returns a `T`.
+    pub async fn ask_if<T: ReplyType>(
+        &self,
+        op: Op,
+        extension: Option<Extension>,
+        guards: Vec<Guard>,
+    ) -> Result<T, SessionError> {
+        let (outcome, payload) = self.request_if(op, extension, guards).await?;
         Ok(T::from_wire(outcome, &payload)?)
     }
 
@@ -139,17 +159,18 @@ impl Session {
     }
 
     /// Sends a create with [`Extension::Continue`], or without it if the server finds the source stale.
-    pub(crate) async fn continue_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
-        match self.ask(create.clone(), Some(Extension::Continue { mark, ino })).await {
+    pub(crate) async fn continue_file(
+        &self,
+        create: Op,
+        mark: Mark,
+        ino: Ino,
+        guards: Vec<Guard>,
+    ) -> Result<Attr, SessionError> {
+        match self.ask_if(create.clone(), Some(Extension::Continue { mark, ino }), guards.clone()).await {
             // After `Stale`, separate requests tell an expired mark from a deleted directory.
-            Err(SessionError::Refused(Refusal::Stale)) => self.ask(create, None).await,
+            Err(SessionError::Refused(Refusal::Stale)) => self.ask_if(create, None, guards).await,
             reply => reply,
         }
-    }
-
-    /// Sends a create with [`Extension::Restore`].
-    pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Attr, SessionError> {
-        self.ask(create, Some(Extension::Restore { mark, ino })).await
     }
 
     /// For each of these inodes that a save or restore has replaced, the inode that its file has now.

@@ -3,6 +3,7 @@
 mod content;
 mod descent;
 mod folders;
+mod guards;
 mod refusals;
 mod shares;
 
@@ -17,8 +18,8 @@ use kfs_base::escape::printable;
 use kfs_client::reply::{Extents, ReplyType, Xattrs};
 use proto::chunk::SealedValue;
 use proto::message::{
-    Attr, Extension, HistoryRequest, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source, StoredExtent, Upload,
-    Version, View, When,
+    Attr, Extension, Guard, HistoryRequest, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source, StoredExtent,
+    Upload, Version, View, When,
 };
 use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
@@ -44,6 +45,8 @@ pub struct Tree {
     in_shares: Option<Arc<When>>,
     /// How many names of a path lead to `root`.
     depth: usize,
+    /// In a share that a path has entered through a symlink: the guard for that symlink.
+    link: Option<Arc<Guard>>,
     shares: Arc<shares::OpenShares>,
     /// The extents that came with [`Tree::open_file`]. Only the file's first read takes them.
     first_page: Option<Arc<Mutex<Option<ExtentPage>>>>,
@@ -81,7 +84,17 @@ impl ExtentPage {
 impl Tree {
     pub fn live(session: Session, root: Ino) -> Tree {
         let budget = Arc::new(Semaphore::new(LISTINGS_IN_FLIGHT * READER_BYTES as usize));
-        Tree { session, root, mark: None, in_shares: None, depth: 0, shares: Arc::default(), first_page: None, budget }
+        Tree {
+            session,
+            root,
+            mark: None,
+            in_shares: None,
+            depth: 0,
+            link: None,
+            shares: Arc::default(),
+            first_page: None,
+            budget,
+        }
     }
 
     pub fn at(&self, mark: Mark) -> Tree {
@@ -91,6 +104,11 @@ impl Tree {
     /// [`Tree::at`] for a mark whose time is not the one that is meant, because each share has its own marks.
     pub fn at_with_shares(&self, mark: Mark, in_shares: Option<When>) -> Tree {
         Tree { mark: Some(mark), in_shares: in_shares.map(Arc::new), first_page: None, ..self.clone() }
+    }
+
+    /// This tree as it is now.
+    pub fn now(&self) -> Tree {
+        Tree { mark: None, in_shares: None, first_page: None, ..self.clone() }
     }
 
     pub fn mark(&self) -> Option<Mark> {

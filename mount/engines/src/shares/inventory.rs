@@ -1,7 +1,7 @@
 //! A whole remote directory tree, as the plan of a job that would empty it.
 
 use crate::job::plan::{Extras, Policy};
-use crate::job::{Extra, Fate, Job, Node, Removal, Step, Top};
+use crate::job::{Check, Extra, Fate, Job, Node, Removal, Step, Top};
 use crate::remote::{Entry, Tree};
 use crate::report::{Failures, Reporter, Silent};
 use anyhow::{Result, bail};
@@ -72,7 +72,8 @@ impl Inventory {
     /// Removes the entries, and leaves the top.
     pub async fn remove(&self, guard: Option<Relocate>, reporter: &dyn Reporter) -> Result<()> {
         let failures = Failures::ending_at(|_| true, &Silent);
-        Box::pin(Job::new(policy(), reporter, &failures).remove_guarded(&self.steps, guard.as_ref())).await?;
+        let check = Check::Relocation(guard.as_ref());
+        Box::pin(Job::new(policy(), reporter, &failures).remove(&self.steps, check, &|error| error)).await?;
         failures.finish()
     }
 }

@@ -94,7 +94,9 @@ impl Transfer<'_> {
             return self.install(step, &scratch.0, attr);
         }
         let mode = self.job.attributes(step).mode;
-        let set_mode = async |mode| Place::Local.set(target, Attributes { mode, mtime: None }, self.job.reporter).await;
+        let set_mode = async |mode| {
+            Place::Local.set(target, Vec::new(), Attributes { mode, mtime: None }, self.job.reporter).await
+        };
         // The new content inherits the old file's mode, and each content must stay as private as it was.
         set_mode(mode.zip(step.replaced()).map(|(mode, old)| mode & old.mode)).await?;
         let copied = self.fetch(step, &Download { tree, path, ino: attr.ino, allowance, progress }, attr).await?;

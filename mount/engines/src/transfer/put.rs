@@ -206,7 +206,10 @@ impl Transfer<'_> {
         let inherit = if attributes.mode.is_some() { Inherit::AllButMode } else { Inherit::All };
         let mode = attributes.mode.unwrap_or(source.mode);
         let uploader = self.uploaders.of(tree).with_index(self.index.clone());
-        Ok((uploader, Target { dir, name, mode, mtime: attributes.mtime, overwrite, inherit }))
+        Ok((
+            uploader,
+            Target { dir, name, mode, mtime: attributes.mtime, overwrite, inherit, guards: step.name_guards()? },
+        ))
     }
 
     /// Only the condition of [`Transfer::target`] causes `Exists` and `Conflict`.

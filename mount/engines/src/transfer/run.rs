@@ -238,7 +238,8 @@ impl Carrier for Transfer<'_> {
             };
         }
         let target = step.own_dir().cloned().or(step.ends.target.as_ref().map(Node::place));
-        target.expect("only an existing target is adjusted").set(&step.path, attributes, self.job.reporter).await
+        let target = target.expect("only an existing target is adjusted");
+        target.set(&step.path, step.attribute_guards()?, attributes, self.job.reporter).await
     }
 
     fn explain(&self, error: Error) -> Error {

@@ -22,7 +22,7 @@ use crate::remote::session::{Session, SessionError};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_client::Client;
-use proto::message::{Attr, AttrChange, FileKind, NewContent, Refusal};
+use proto::message::{Attr, AttrChange, FileKind, Guard, NewContent, Refusal};
 use proto::{Ino, Name, Time};
 use quota::QuotaCheck;
 use requests::Requests;
@@ -62,6 +62,8 @@ pub struct Target {
     pub mtime: Option<Time>,
     pub overwrite: Overwrite,
     pub inherit: Inherit,
+    /// Without any, the file follows its directory like an open one.
+    pub guards: Vec<Guard>,
 }
 
 /// The next part of a file. Only a hole can be longer than one chunk.
@@ -220,7 +222,7 @@ impl Uploader {
                 }
             };
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
-            let (attr, plan) = tokio::join!(self.create(temporary.place(), FileKind::File, PRIVATE_MODE, None), plan);
+            let (attr, plan) = tokio::join!(self.create_temporary(temporary.place(), target, None), plan);
             let (attr, (mut planner, replaced)) = (attr?, plan?.unzip());
             let mut writer = Writer::new(self, attr.ino, claim, allowance, progress);
             if let Some((name, old)) = earlier {
@@ -274,7 +276,7 @@ impl Uploader {
 
     pub async fn symlink(&self, target: &Target, link: &[u8]) -> Result<Attr> {
         let temporary = self.temporaries.reserve(target.dir, None);
-        let attr = self.create(temporary.place(), FileKind::Symlink, 0o777, Some(link)).await?;
+        let attr = self.create_temporary(temporary.place(), target, Some(link)).await?;
         self.install(TemporaryFile { temporary, attr, size: None, extents: Vec::new() }, target).await
     }
 
@@ -283,7 +285,8 @@ impl Uploader {
         let finish = async {
             if attr.kind == FileKind::Symlink {
                 self.set_attributes(attr.ino, AttrChange { mtime: target.mtime, ..AttrChange::default() }).await?;
-                return self.rename(temporary.place(), (target.dir, target.name.clone()), target.overwrite).await;
+                let to = (target.dir, target.name.clone());
+                return self.rename_if(temporary.place(), to, target.overwrite, target.guards.clone()).await;
             }
             self.set_attributes(attr.ino, AttrChange { size, ..AttrChange::default() }).await?;
             let inherit = match target.inherit {

@@ -178,7 +178,7 @@ async fn is_equal(tree: &Tree, file: &Attr, local: &Path) -> Result<bool> {
 
 fn target(tree: &Tree, number: usize, overwrite: Overwrite, inherit: Inherit) -> Target {
     let name = proto::Name::new(number.to_string().as_bytes()).unwrap();
-    Target { dir: tree.root, name, mode: 0o644, mtime: None, overwrite, inherit }
+    Target { dir: tree.root, name, mode: 0o644, mtime: None, overwrite, inherit, guards: Vec::new() }
 }
 
 async fn send(uploader: &Uploader, target: &Target, content: &[u8]) -> Result<Uploaded> {

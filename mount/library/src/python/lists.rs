@@ -59,7 +59,7 @@ impl Lists<'_> {
                     }
                     place => place?,
                 };
-                let target = writer::target_at(&place, mode, overwrite)?;
+                let target = writer::target_at(&place, path, mode, overwrite)?;
                 let namespace = self.kfs.connection.namespace(&place.tree);
                 let allowance = namespace.flow.admit(content.len() as u64).await;
                 let mut chunks = content.chunks(CHUNK_BYTES);

@@ -127,7 +127,7 @@ impl Executor<'_> {
                 (modes::changed(real, old, mode), Inherit::AllButMode)
             }
         };
-        Ok(Target { dir, name, mode, mtime: None, overwrite, inherit })
+        Ok(Target { dir, name, mode, mtime: None, overwrite, inherit, guards: Vec::new() })
     }
 
     async fn sending(&self, path: &RelPath, item: &Item, target: Target) -> Result<Sending> {

@@ -235,11 +235,10 @@ fn perform_all(
         relocations.guard(txn, op, |txn| apply(txn, op, modifier, others))
     };
     let (at, time, request_at, allowance) = (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.allowance);
-    let (result, payload) =
-        match tree::check_precondition(txn, request).and_then(|()| tree::check_metadata_space(txn, request)) {
-            Ok(()) => perform(txn, op, request.modifier()),
-            Err(refusal) => (Err(refusal), Bytes::new()),
-        };
+    let (result, payload) = match check(txn, request) {
+        Ok(()) => perform(txn, op, request.modifier()),
+        Err(refusal) => (Err(refusal), Bytes::new()),
+    };
     let mut results = Vec::with_capacity(1 + request.then.len());
     results.push(result);
     for (number, (before, later)) in (1..).zip(request.ops().zip(&request.then)) {
@@ -255,6 +254,13 @@ fn perform_all(
     }
     (txn.ctx.at, txn.ctx.time, txn.ctx.request_at, txn.ctx.allowance) = (at, time, request_at, allowance);
     (results, payload)
+}
+
+/// The checks that precede a request's first operation.
+fn check(txn: &mut Transaction, request: &ClientRequest) -> Result<(), Refusal> {
+    tree::check_guards(txn, request)?;
+    tree::check_precondition(txn, request)?;
+    tree::check_metadata_space(txn, request)
 }
 
 /// Applies one operation to the rows.

@@ -127,7 +127,7 @@ impl Machine {
         request_at: Position,
         append_time_ms: i64,
     ) -> Result<ClientRequest, Refusal> {
-        let DecodedRequest { command, time: sent, local, then, seen, done_in, lender, acked: _ } = request;
+        let DecodedRequest { command, time: sent, local, then, seen, done_in, lender, assumes, acked: _ } = request;
         let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
         let parts = self.split_payload(then, payload, append_time_ms);
         let (payload, then) = parts.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
@@ -142,6 +142,7 @@ impl Machine {
             then,
             seen,
             done_in,
+            assumes,
             flushed: None,
             lender,
         })

@@ -64,7 +64,7 @@ impl World {
         reply_of(&effects, client).expect("answered at once").result
     }
 
-    fn reply(&mut self, client: &mut Client, op: Op) -> Reply {
+    pub(super) fn reply(&mut self, client: &mut Client, op: Op) -> Reply {
         let effects = self.send(client, op);
         reply_of(&effects, client).expect("answered at once")
     }
@@ -608,6 +608,7 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
             seen: None,
             done_in: None,
             lender: None,
+            assumes: None,
         };
         let record = world.sealed_request(&a, a.number, &request, &[]);
         world.effects(&record);

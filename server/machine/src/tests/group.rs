@@ -97,6 +97,7 @@ fn batched_changes_behave_like_separate_requests() {
             seen: None,
             done_in: None,
             lender: None,
+            assumes: None,
         };
         let record = one.sealed_request(&a, a.number, &request, &payload);
         replies(&one.effects(&record), a.id).remove(0).1

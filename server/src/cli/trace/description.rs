@@ -66,6 +66,7 @@ impl Description {
             .with("acked", floor.0)
             .with_some("acked_also", (!also.is_empty()).then(|| list(also, |number| number.0.into())))
             .with_some("local", request.local.then_some(true))
+            .with_some("guards", request.assumes.as_ref().map(|assumes| assumes.guards.len() as u64))
             .with_some("seen", request.seen.map(|seen| seen.to_string()));
         let then = request.then.iter().map(|then| Description::op(&then.op).with("local", true));
         std::iter::once(first).chain(then).collect()

@@ -55,8 +55,15 @@ pub async fn populate(alice: &Remote, state_dir: &Path) -> Result<()> {
 
 pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
     let ((dir, name), uploader, flow) = (tree.parent(path).await?, uploader(tree), Flow::new(Rate::default()));
-    let target =
-        Target { dir, name, mode: 0o644, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::Nothing };
+    let target = Target {
+        dir,
+        name,
+        mode: 0o644,
+        mtime: None,
+        overwrite: Overwrite::Always,
+        inherit: Inherit::Nothing,
+        guards: Vec::new(),
+    };
     let mut blocks = bytes.chunks(CHUNK_BYTES).map(|block| Block::Data(block.to_vec()));
     let (allowance, progress) = (flow.admit(0).await, ProgressBar::hidden());
     let uploaded = uploader.send(&target, None, None, async || Ok(blocks.next()), &allowance, &progress).await?;

@@ -5,7 +5,7 @@ use super::{Mode, Target};
 use crate::history::original::qualify;
 use crate::history::when::version_id;
 use crate::job::plan::{Action, removals};
-use crate::job::{Job, Node, Place, Removal, Source, Step, Top};
+use crate::job::{Check, Job, Node, Place, Removal, Source, Step, Top};
 use crate::remote::{self, Child, Tree, pipeline};
 use crate::report::Failures;
 use anyhow::Result;
@@ -77,7 +77,7 @@ impl<'a> Batch<'a> {
     }
 
     pub(super) async fn remove_planned(&self, steps: &[Step]) -> Result<()> {
-        Box::pin(self.job().remove(steps, &super::restorer::explain)).await
+        Box::pin(self.job().remove(steps, Check::Version, &super::restorer::explain)).await
     }
 
     /// Fails if an entry was skipped.

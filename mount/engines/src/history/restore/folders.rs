@@ -120,7 +120,8 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
 pub async fn create(home: &Tree, path: &OsStr, share: &ShareInfo) -> Result<()> {
     let (dir, name) = home.parent(path).await?;
     let new = home.new_folder(share).await?;
-    Ok(home.call(path, Op::Upload(Upload::Create { dir, name, new })).await.map(drop)?)
+    let guards = home.guard_parent(path, dir)?;
+    Ok(home.change(path, Op::Upload(Upload::Create { dir, name, new }), None, guards).await.map(drop)?)
 }
 
 /// The reason to refuse a source that was never meant for the members.
@@ -175,10 +176,12 @@ impl Arrival {
             Arrival::MoveFrom(old) => {
                 let (from_dir, from) = home.parent(old.as_os_str()).await?;
                 let rename = Upload::Rename { from_dir, from, to_dir, to, how: RenameHow::NoReplace };
-                home.call(path, Op::Upload(rename)).await?;
+                let guards = [home.guard_parent(old.as_os_str(), from_dir)?, home.guard_parent(path, to_dir)?].concat();
+                home.change(path, Op::Upload(rename), None, guards).await?;
             }
         }
         let change = AttrChange { mtime: Some(parent.mtime), ..AttrChange::default() };
-        Ok(home.call(path, Op::Upload(Upload::Setattr { ino: to_dir, change })).await.map(drop)?)
+        let guards = home.guard_parent(path, to_dir)?;
+        Ok(home.change(path, Op::Upload(Upload::Setattr { ino: to_dir, change }), None, guards).await.map(drop)?)
     }
 }

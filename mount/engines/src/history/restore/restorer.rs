@@ -16,7 +16,7 @@ use anyhow::{Context, Error, Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Refusal, RenameHow, Upload, View,
+    Attr, Delete, Expected, Extension, FileKind, Guard, Mark, NewInode, Op, Refusal, RenameHow, Upload, View,
 };
 use proto::{Ino, Name, Position};
 use std::cell::RefCell;
@@ -71,7 +71,7 @@ impl Carrier for Restorer<'_> {
         if replaced(step).is_some() {
             self.checked(step, Op::Delete(Delete::Unlink { dir, name: name.clone() })).await?;
         }
-        Ok(Place::Remote(self.live.clone(), self.create(source(step), dir, name).await?.ino))
+        Ok(Place::Remote(self.live.clone(), self.create(step, dir, name).await?.ino))
     }
 
     async fn copy(&self, step: &Step, progress: &ProgressBar) -> Result<Copied> {
@@ -84,7 +84,8 @@ impl Carrier for Restorer<'_> {
         });
         let ino = *first.await?;
         if !is_first {
-            self.replace(step, async |dir, name| self.change(old, Upload::Link { ino, dir, name }).await).await?;
+            let link = async |dir, name| self.change(old, Upload::Link { ino, dir, name }, step.name_guards()?).await;
+            self.replace(step, link).await?;
         }
         progress.inc(old.attr.allocated);
         Ok(Copied::Bytes(old.attr.size))
@@ -100,7 +101,7 @@ impl Carrier for Restorer<'_> {
         let current = self.live.entry(&old.path, Op::View(View::Getattr { ino })).await?;
         // The old size would truncate a later write.
         ensure!(old.is_dir() || listed.is_some_and(|listed| listed.version == current.version), conflict(step));
-        Ok(self.copy_attributes(old, &current, false).await?)
+        Ok(self.copy_attributes(old, &current, false, &step.attribute_guards()?).await?)
     }
 
     fn explain(&self, error: Error) -> Error {
@@ -124,20 +125,20 @@ impl<'a> Restorer<'a> {
     async fn file(&self, step: &Step) -> Result<Ino> {
         let old = source(step);
         if replaced(step).is_none()
-            && let Some(copy) = self.copy_on_server(old, self.replaceable(step)?).await?
+            && let Some(copy) = self.copy_on_server(step, self.replaceable(step)?).await?
         {
             return Ok(copy.ino);
         }
         let build = async |dir, name: Name| {
             if replaced(step).is_some()
-                && let Some(copy) = self.copy_on_server(old, (dir, name.clone())).await?
+                && let Some(copy) = self.copy_on_server(step, (dir, name.clone())).await?
             {
                 return Ok(copy);
             }
             let Entry { tree: past, path, attr } = old;
             let downloaded = if self.is_foreign(old) { u64::MAX } else { SMALL_BYTES };
             let _reservation = self.live.reserve(attr.allocated.min(downloaded)).await;
-            let copy = self.create(old, dir, name).await?;
+            let copy = self.create(step, dir, name).await?;
             let mut next = (attr.allocated > 0).then_some(0);
             let content = past.session.file_source();
             while let Some(from) = next {
@@ -148,19 +149,21 @@ impl<'a> Restorer<'a> {
                     .await;
                 copied.map_err(RemoteError::call(path))?;
             }
-            self.copy_attributes(old, &copy, attr.allocated > 0).await?;
+            self.copy_attributes(old, &copy, attr.allocated > 0, &[]).await?;
             Ok(copy)
         };
         self.replace(step, build).await
     }
 
     /// Creates the complete file with one request. `None` if the server cannot, and has created nothing.
-    async fn copy_on_server(&self, old: &Entry, (dir, name): (Ino, Name)) -> Result<Option<Attr>, RemoteError> {
+    async fn copy_on_server(&self, step: &Step, (dir, name): (Ino, Name)) -> Result<Option<Attr>, RemoteError> {
+        let old = source(step);
         if old.attr.kind != FileKind::File || old.attr.has_xattrs || self.is_foreign(old) {
             return Ok(None);
         }
         let create = Op::Upload(Upload::Create { dir, name, new: new_inode(&old.attr, None) });
-        match self.live.session.restore_file(create, mark_of(old), old.attr.ino).await {
+        let restore = Extension::Restore { mark: mark_of(old), ino: old.attr.ino };
+        match self.live.session.ask_if(create, Some(restore), step.name_guards()?).await {
             // Fall back to separate requests, which also tell an expired mark from a deleted directory.
             Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => Ok(None),
             copy => copy.map(Some).map_err(RemoteError::call(&old.path)),
@@ -198,7 +201,8 @@ impl<'a> Restorer<'a> {
         Ok((dir, name))
     }
 
-    async fn create(&self, old: &Entry, dir: Ino, name: Name) -> Result<Attr, RemoteError> {
+    async fn create(&self, step: &Step, dir: Ino, name: Name) -> Result<Attr, RemoteError> {
+        let old = source(step);
         let Attr { ino, kind, .. } = old.attr;
         let target = match kind {
             FileKind::Symlink => {
@@ -210,15 +214,21 @@ impl<'a> Restorer<'a> {
         };
         let create = Upload::Create { dir, name, new: new_inode(&disarmed(&old.attr, dir), target) };
         if kind == FileKind::Dir || self.is_foreign(old) {
-            return self.change(old, create).await;
+            return self.change(old, create, step.name_guards()?).await;
         }
-        let created = self.live.session.continue_file(Op::Upload(create), mark_of(old), ino).await;
+        let created = self.live.session.continue_file(Op::Upload(create), mark_of(old), ino, step.name_guards()?).await;
         created.map_err(RemoteError::call(&old.path))
     }
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times. `is_outdated` says that writes have
     /// changed `to`.
-    async fn copy_attributes(&self, old: &Entry, to: &Attr, is_outdated: bool) -> Result<(), RemoteError> {
+    async fn copy_attributes(
+        &self,
+        old: &Entry,
+        to: &Attr,
+        is_outdated: bool,
+        guards: &[Guard],
+    ) -> Result<(), RemoteError> {
         // Do not widen access to the share's top directory: it enforces the restrictions of the folder's former
         // parents.
         let opens_share = self.is_foreign(old)
@@ -227,7 +237,7 @@ impl<'a> Restorer<'a> {
         let Attr { mode, uid, gid, rights, .. } = if opens_share { to } else { &old.attr }.clone();
         let wanted = &Attr { mode, uid, gid, rights, ..old.attr.clone() };
         for change in old.tree.attribute_changes(&old.path, wanted, (self.live, to), is_outdated).await? {
-            self.change(old, change).await?;
+            self.change(old, change, guards.to_vec()).await?;
         }
         Ok(())
     }
@@ -236,14 +246,14 @@ impl<'a> Restorer<'a> {
         old.attr.ino.namespace() != self.live.root.namespace()
     }
 
-    async fn change(&self, old: &Entry, upload: Upload) -> Result<Attr, RemoteError> {
-        self.live.entry(&old.path, Op::Upload(upload)).await
+    async fn change(&self, old: &Entry, upload: Upload, guards: Vec<Guard>) -> Result<Attr, RemoteError> {
+        self.live.session.ask_if(Op::Upload(upload), None, guards).await.map_err(RemoteError::call(&old.path))
     }
 
     /// Runs a rename or a deletion only if its target is still as planned.
     async fn checked(&self, step: &Step, op: Op) -> Result<(), RemoteError> {
         let unchanged = Extension::Checked(Expected::of(replaced(step)));
-        self.live.session.request(op, Some(unchanged)).await.map(drop).map_err(RemoteError::call(step.path.as_os_str()))
+        self.live.change(step.path.as_os_str(), op, Some(unchanged), step.name_guards()?).await.map(drop)
     }
 }
 
@@ -264,6 +274,7 @@ pub fn explain(error: Error) -> Error {
     match error.downcast_ref::<Advised>().map_or(&error, |advised| &advised.error).downcast_ref() {
         Some(
             RemoteError::NotFound { path }
+            | RemoteError::Changed { path }
             | RemoteError::Refused { path, refusal: Refusal::Conflict | Refusal::Exists | Refusal::NotEmpty },
         ) => anyhow!("skipped {path}: it changed during the restore"),
         Some(RemoteError::Refused { path, refusal: Refusal::IsDirectory }) => {

@@ -106,7 +106,9 @@ async fn recreate(live: &Tree, past: &Tree, mut dir: Ino, missing: Vec<Parent>) 
         let Attr { mode, uid, gid, rdev, .. } = disarmed(&parent.old, dir);
         let new = NewInode { uid, gid, rdev, ..new_inode(FileKind::Dir, mode) };
         let name = parent.name.clone();
-        match live.entry(&parent.path, Op::Upload(Upload::Create { dir, name, new })).await {
+        let guards = live.guard_parent(&parent.path, dir)?;
+        let reply = live.session.ask_if::<Attr>(Op::Upload(Upload::Create { dir, name, new }), None, guards).await;
+        match reply.map_err(RemoteError::call(&parent.path)) {
             Err(RemoteError::Refused { refusal: Refusal::Exists, .. }) => {
                 let existing = live.entry(&parent.path, Op::View(View::Lookup { dir, name: parent.name })).await?;
                 ensure!(existing.kind == FileKind::Dir, no_directory(&parent.path));
@@ -121,7 +123,7 @@ async fn recreate(live: &Tree, past: &Tree, mut dir: Ino, missing: Vec<Parent>) 
     }
     let copy_attributes = async |(Parent { path, old, .. }, copy): (Parent, Attr)| {
         for change in past.attribute_changes(&path, &old, (live, &copy), false).await? {
-            live.call(&path, Op::Upload(change)).await?;
+            live.change(&path, Op::Upload(change), None, live.guard(&path, copy.ino)?).await?;
         }
         Ok(())
     };

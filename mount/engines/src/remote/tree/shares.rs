@@ -34,13 +34,35 @@ pub struct OpenShares {
 impl Tree {
     /// The tree that holds `path`. A link to a share stands for that share's root.
     pub async fn enter(&self, path: &OsStr) -> Result<Tree, RemoteError> {
-        self.enter_place(path, self.place(path, &names(path)?).await?).await
+        self.enter_by(path, &names(path)?).await
     }
 
     /// The tree that holds the last name of `path`, even if that is a link to a share.
     pub async fn enter_parent(&self, path: &OsStr) -> Result<Tree, RemoteError> {
         let names = names(path)?;
-        self.enter_place(path, self.place(path, &names[..names.len().saturating_sub(1)]).await?).await
+        self.enter_by(path, &names[..names.len().saturating_sub(1)]).await
+    }
+
+    async fn enter_by(&self, path: &OsStr, names: &[Name]) -> Result<Tree, RemoteError> {
+        check_length(path)?;
+        let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(self.error_at(path))?;
+        self.enter_behind(path, exit.as_ref(), names).await
+    }
+
+    async fn enter_behind(&self, path: &OsStr, exit: Option<&Exit>, names: &[Name]) -> Result<Tree, RemoteError> {
+        let place = self.place_behind(exit, names).await.map_err(RemoteError::call(path))?;
+        let tree = self.enter_place(path, place).await?;
+        Ok(match exit {
+            Some(exit) if tree.root != self.root => self.with_exit(tree, exit, names),
+            _ => tree,
+        })
+    }
+
+    fn with_exit(&self, share: Tree, exit: &Exit, names: &[Name]) -> Tree {
+        match exit.link {
+            Some(link) => share.behind_link(self, &names[..exit.depth], link),
+            None => share,
+        }
     }
 
     /// The tree that holds all of `paths`, or else this one.
@@ -58,7 +80,7 @@ impl Tree {
     pub async fn place(&self, path: &OsStr, names: &[Name]) -> Result<Place, RemoteError> {
         check_length(path)?;
         let (exit, _) = self.find_exit(names, Fetch::Attributes).await.map_err(self.error_at(path))?;
-        self.place_behind(exit, names).await.map_err(RemoteError::call(path))
+        self.place_behind(exit.as_ref(), names).await.map_err(RemoteError::call(path))
     }
 
     /// Follows the `names` of `path` as far as they exist. Also returns the tree in which that ends.
@@ -92,14 +114,17 @@ impl Tree {
             && let Ok(Place::Share { share, depth }) = exit.place(followed, &listed)
             && depth < names.len()
         {
-            match async { descend(self.in_share(share.namespace, depth).await?).await }.await {
+            let attempt = async {
+                let share = self.in_share(share.namespace, depth).await?;
+                descend(self.with_exit(share, exit, names)).await
+            };
+            match attempt.await {
                 Err(SessionError::Failed(Failure { cause, .. })) if !matches!(cause, Cause::Transient) => {}
                 Err(SessionError::Refused(_)) => {}
                 reached => return reached.map_err(RemoteError::call(path)),
             }
         }
-        let place = self.place_behind(exit, followed).await.map_err(RemoteError::call(path))?;
-        let tree = self.enter_place(path, place).await?;
+        let tree = self.enter_behind(path, exit.as_ref(), followed).await?;
         match in_home.filter(|_| tree.root == self.root) {
             Some(found) => Ok((tree, found)),
             None => descend(tree).await.map_err(self.error_at(path)),
@@ -118,7 +143,7 @@ impl Tree {
         Ok((Exit::of(self, names, &found).await?, Some(found)))
     }
 
-    async fn place_behind(&self, exit: Option<Exit>, names: &[Name]) -> Result<Place, SessionError> {
+    async fn place_behind(&self, exit: Option<&Exit>, names: &[Name]) -> Result<Place, SessionError> {
         let Some(exit) = exit else { return Ok(Place::Home) };
         self.list_shares().await?.map_or(Ok(Place::Home), |shares| exit.place(names, &shares))
     }

@@ -137,7 +137,10 @@ impl Mover {
             let download = Download { tree, path, ino: old.attr.ino, allowance: &allowance, progress };
             ensure!(download.equals(&old.attr, &source.file).await?, "it has changed during the command");
             (&source.file).rewind()?;
-            Node::from(old.clone()).place().set(&step.path, put.job.attributes(step), put.job.reporter).await?;
+            Node::from(old.clone())
+                .place()
+                .set(&step.path, step.attribute_guards()?, put.job.attributes(step), put.job.reporter)
+                .await?;
             chunks_of(tree, path, old.attr.ino).await?
         } else {
             let overwrite = if old.is_some() { Overwrite::Only(expected(old)) } else { Overwrite::Never };

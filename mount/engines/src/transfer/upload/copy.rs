@@ -1,7 +1,7 @@
 //! Copies a remote file. The server does that alone within a namespace, unless the file has many extents. Otherwise a
 //! temporary file is filled, and published like an upload.
 
-use super::{PRIVATE_MODE, Target, TemporaryFile, Uploader};
+use super::{Target, TemporaryFile, Uploader};
 use crate::remote::Entry;
 use crate::remote::session::SessionError;
 use anyhow::{Result, ensure};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
-use proto::message::{Attr, AttrChange, FileKind, NewContent, Range, Refusal};
+use proto::message::{Attr, AttrChange, NewContent, Range, Refusal};
 
 impl Uploader {
     /// Publishes one whole version of `source`, or leaves the target as it is.
@@ -31,7 +31,7 @@ impl Uploader {
         self.quota.check_small(self, source.attr.allocated).await?;
         let temporary = self.temporaries.reserve(target.dir, None);
         let fill = async {
-            let attr = self.create(temporary.place(), FileKind::File, PRIVATE_MODE, None).await?;
+            let attr = self.create_temporary(temporary.place(), target, None).await?;
             if can_clone && self.clone_file(&source.attr, attr.ino).await? {
                 progress.inc(source.attr.allocated);
                 return Ok((attr, None));

@@ -1,6 +1,6 @@
 //! Single requests of uploads, with typed results.
 
-use super::{Overwrite, Target};
+use super::{Overwrite, PRIVATE_MODE, Target};
 use crate::remote::new_inode;
 use crate::remote::session::SessionError;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use kfs_client::reply::{Renamed, ReplyType};
 use kfs_client::{Client, Request};
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    Attr, AttrChange, Expected, Extension, FileKind, NewContent, NewInode, Op, Outcome, Publish, Range, Refusal,
+    Attr, AttrChange, Expected, Extension, FileKind, Guard, NewContent, NewInode, Op, Outcome, Publish, Range, Refusal,
     RenameHow, Upload, View,
 };
 use proto::{Ino, Name};
@@ -21,25 +21,56 @@ pub struct Requests {
 impl Requests {
     pub async fn create(
         &self,
-        (dir, name): (Ino, Name),
+        place: (Ino, Name),
         kind: FileKind,
         mode: u32,
         link: Option<&[u8]>,
     ) -> Result<Attr, SessionError> {
-        let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
-        self.ask(Op::Upload(Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } })).await
+        self.create_if(place, kind, mode, link, Vec::new()).await
     }
 
-    pub async fn rename(
+    /// Creates the temporary file for `target`, or a symlink to `link`.
+    pub(super) async fn create_temporary(
+        &self,
+        place: (Ino, Name),
+        target: &Target,
+        link: Option<&[u8]>,
+    ) -> Result<Attr, SessionError> {
+        let guards = target.guards.clone();
+        match link {
+            Some(_) => self.create_if(place, FileKind::Symlink, 0o777, link, guards).await,
+            None => self.create_if(place, FileKind::File, PRIVATE_MODE, None, guards).await,
+        }
+    }
+
+    async fn create_if(
+        &self,
+        (dir, name): (Ino, Name),
+        kind: FileKind,
+        mode: u32,
+        link: Option<&[u8]>,
+        guards: Vec<Guard>,
+    ) -> Result<Attr, SessionError> {
+        let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
+        let create = Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } };
+        self.ask(Request::new(Op::Upload(create)).assuming(guards)).await
+    }
+
+    pub async fn rename(&self, from: (Ino, Name), to: (Ino, Name), overwrite: Overwrite) -> Result<Attr, SessionError> {
+        self.rename_if(from, to, overwrite, Vec::new()).await
+    }
+
+    pub async fn rename_if(
         &self,
         (from_dir, from): (Ino, Name),
         (to_dir, to): (Ino, Name),
         overwrite: Overwrite,
+        guards: Vec<Guard>,
     ) -> Result<Attr, SessionError> {
         let how = if matches!(overwrite, Overwrite::Never) { RenameHow::NoReplace } else { RenameHow::Replace };
         let rename = Upload::Rename { from_dir, from, to_dir, to, how };
         let check = if let Overwrite::Only(expected) = overwrite { Some(Extension::Checked(expected)) } else { None };
-        Ok(self.ask::<Renamed>(Request::new(Op::Upload(rename)).with_modifier(check)).await?.moved)
+        Ok(self.ask::<Renamed>(Request::new(Op::Upload(rename)).with_modifier(check).assuming(guards)).await?.moved)
     }
 
     /// Creates or replaces the target with all its content.
@@ -76,7 +107,11 @@ impl Requests {
         let publish = Publish { content, mtime: target.mtime, overwrite: target.overwrite, inherit: target.inherit };
         let request =
             Request::new(Op::Upload(upload)).with_modifier(Extension::Publish(Box::new(publish))).with_payload(payload);
-        let reply = self.client.requests().call_batched(request, &self.client.patience()).await?;
+        let reply = self
+            .client
+            .requests()
+            .call_batched(request.assuming(target.guards.clone()), &self.client.patience())
+            .await?;
         Ok(reply.typed::<Renamed>()?.outcome.moved)
     }
 
