@@ -28,6 +28,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+/// The most attempts at an entry that changes while the job works on it.
+const MAX_ATTEMPTS: u32 = 3;
+
 #[derive(Clone, Copy)]
 pub struct Job<'a> {
     pub policy: Policy,

@@ -13,6 +13,7 @@ mod pipeline;
 pub mod place;
 mod remove;
 pub mod session;
+mod transient;
 mod tree;
 mod usage;
 mod walk;
@@ -28,6 +29,7 @@ pub use path::{
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub(crate) use remove::refuse_dot;
+pub use transient::{is_short_lived, is_transient};
 pub(crate) use tree::{ExtentPage, Fetch, MOVE_XATTR_PREFIX, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::{Breakdown, Usage};

@@ -1,12 +1,15 @@
 //! How engines report to their caller. They print nothing themselves.
 
-use crate::remote::is_connection_failure;
+use crate::remote::{is_connection_failure, is_short_lived};
 use anyhow::{Error, Result};
 use futures_util::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use kfs_base::consent::NoConsent;
+use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
 use std::cell::{Cell, RefCell};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 
 pub trait Reporter: Send + Sync {
     /// One line for the user, with names already escaped.
@@ -47,8 +50,8 @@ impl Work {
 
 /// The context of a failure whose source was removed after it was listed.
 #[derive(Debug, thiserror::Error)]
-#[error("{0} has vanished")]
-pub struct Vanished(pub String);
+#[error("{} has vanished", shown(.0))]
+pub struct Vanished(pub PathBuf);
 
 /// Lets a command continue after a path has failed. The last failure becomes its result, and the others are reported.
 pub struct Failures<'a> {
@@ -81,6 +84,10 @@ impl<'a> Failures<'a> {
     }
 
     pub fn add(&self, error: Error) {
+        let vanished = error.downcast_ref().and_then(|Vanished(path)| path.file_name());
+        if vanished.is_some_and(|name| is_short_lived(name.as_bytes())) {
+            return;
+        }
         self.is_serious.update(|is_serious| is_serious || !error.is::<Vanished>());
         self.last.replace(Some(error)).iter().for_each(|earlier| self.reporter.failure(earlier));
     }

@@ -155,7 +155,16 @@ impl Kfs {
             let place = writer::find_place(home, to).await?;
             let target = writer::target_at(&place, to, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
             let (namespace, progress) = (self.connection.namespace(&place.tree), ProgressBar::hidden());
-            namespace.durably(Box::pin(namespace.uploader.copy(&source, &target, &progress))).await
+            let copy = async |source: &Entry| {
+                namespace.durably(Box::pin(namespace.uploader.copy(source, &target, &progress))).await
+            };
+            match copy(&source).await {
+                Err(error) if engine_kind(&error) == ErrorKind::NotFound => match source.successor().await? {
+                    Some(successor) => copy(&successor).await,
+                    None => Err(error),
+                },
+                copied => copied,
+            }
         })
     }
 

@@ -6,7 +6,8 @@ use kfs_base::outln;
 use kfs_engines::history::author;
 use kfs_engines::history::versions::{NamedVersion, not_in_history};
 use kfs_engines::history::when::{local_time, version_id};
-use kfs_engines::history::{before_sharing, editor_files, original};
+use kfs_engines::history::{before_sharing, original};
+use kfs_engines::remote::is_transient;
 use kfs_engines::remote::{Pattern, RemoteError, Tree};
 use proto::message::{MarkId, Version, VersionAuthors};
 use std::ffi::OsStr;
@@ -58,7 +59,7 @@ pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> anyhow::
             all.into_iter().filter(|(name, _)| pattern.matches(name.as_bytes())).collect()
         }
         (deleted, _) if args.format.all || args.format.json => deleted?,
-        (deleted, _) => deleted?.into_iter().filter(|(name, _)| !editor_files::is_transient(name.as_bytes())).collect(),
+        (deleted, _) => deleted?.into_iter().filter(|(name, _)| !is_transient(name.as_bytes())).collect(),
     };
     let is_before_sharing = |version: &Version| version.attr.ino.namespace() != tree.root.namespace();
     if !args.format.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {

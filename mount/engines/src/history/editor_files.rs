@@ -67,21 +67,6 @@ impl EditorFiles {
     }
 }
 
-/// Whether an editor creates and deletes a file of this name by itself.
-pub fn is_transient(name: &[u8]) -> bool {
-    const STARTS: [&str; 3] = [".#", ".~lock.", ".goutputstream-"];
-    const ENDS: [&str; 4] = ["~", "___jb_old___", "___jb_tmp___", ".kate-swp"];
-    // Vim tests a directory with the file `4913`.
-    matches!(
-        name,
-        b"4913"
-            | [b'#', .., b'#']
-            | [b'.', .., b'.', b's', b'w', b'g'..=b'z']
-            | [b'.', .., b'.', b's', b'w', b'p', b'x']
-    ) || STARTS.iter().any(|start| name.starts_with(start.as_bytes()))
-        || ENDS.iter().any(|end| name.ends_with(end.as_bytes()))
-}
-
 fn belongs_to(name: &[u8], file: &[u8]) -> bool {
     let rest = |prefix: &str| name.strip_prefix(prefix.as_bytes())?.strip_prefix(file);
     // Vim counts down from `.swp`, and adds no second dot to a hidden name.
@@ -103,15 +88,5 @@ mod tests {
             assert!(!belongs_to(name.as_bytes(), b"key"), "{name}");
         }
         assert!(belongs_to(b".env.swp", b".env"));
-    }
-
-    #[test]
-    fn a_copy_that_a_person_makes_is_not_transient() {
-        for name in [".key.swp", ".key.swx", "4913", "key~", "#key#", ".#key", ".~lock.a.odt#"] {
-            assert!(is_transient(name.as_bytes()), "{name}");
-        }
-        for name in ["key.bak", "key.old", "movie.swf", "#", "4914", ".env"] {
-            assert!(!is_transient(name.as_bytes()), "{name}");
-        }
     }
 }

@@ -9,7 +9,7 @@
 use super::moved::MovedDirs;
 use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
 use super::survey::{Pair, Survey};
-use super::{Carrier, Check, Copied, Effect, Job, Node, Place, Selection, Step, quota};
+use super::{Carrier, Check, Copied, Effect, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, quota};
 use crate::remote::session::SessionError;
 use crate::remote::{Advised, RemoteError, Tree, VISITS_IN_FLIGHT, files_in_flight};
 use crate::report::Work;
@@ -20,11 +20,10 @@ use kfs_base::escape::shown;
 use kfs_client::{LossMark, Unconfirmed};
 use proto::NamespaceId;
 use proto::message::Refusal;
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// The most attempts at a file that changes during its copy.
-const MAX_ATTEMPTS: u32 = 3;
 /// Files that exceed the quota together are tried again this many at a time, and then alone.
 const RETRIES_IN_FLIGHT: usize = 8;
 const MAX_NAMED_FILES: usize = 20;
@@ -357,6 +356,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
     /// Plans the file again whenever one of its sides has changed.
     async fn copy_current(&self, planned: &Step, progress: &ProgressBar) -> Result<()> {
         let job = self.run.job;
+        let mut source = Cow::Borrowed(planned.input());
         let mut replanned = None;
         for attempt in 1.. {
             let step = replanned.as_ref().unwrap_or(planned);
@@ -368,7 +368,16 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
                 }
                 _ if job.adjusts(step) => self.adjust(step, job.attributes(step)).await.map(|()| Copied::Skipped)?,
                 _ if !step.writes() => Copied::Skipped,
-                _ if self.run.will_change(step) => self.carrier.copy(step, progress).await?,
+                _ if self.run.will_change(step) => match self.carrier.copy(step, progress).await {
+                    Ok(copied) => copied,
+                    Err(error) => {
+                        let Some(successor) = Box::pin(step.input().successor(&error)).await? else {
+                            return Err(error);
+                        };
+                        source = Cow::Owned(successor);
+                        Copied::Outdated(error)
+                    }
+                },
                 _ => Copied::Bytes(0),
             };
             match copied {
@@ -376,7 +385,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
                 Copied::Skipped => job.settings.skip(),
                 Copied::Outdated(error) if attempt == MAX_ATTEMPTS => return Err(error),
                 Copied::Outdated(_) => {
-                    replanned = Some(Box::pin(self.replan(planned)).await?);
+                    replanned = Some(Box::pin(self.replan(planned, &source)).await?);
                     continue;
                 }
             }
@@ -385,9 +394,9 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
         Ok(())
     }
 
-    async fn replan(&self, step: &Step) -> Result<Step> {
+    async fn replan(&self, step: &Step, source: &Source) -> Result<Step> {
         let target = step.parent().find(&step.path).await?;
-        Ok(self.survey.examine(Pair::again(step, target)).await?.0)
+        Ok(self.survey.examine(Pair::again(step, source.clone(), target)).await?.0)
     }
 }
 

@@ -4,7 +4,7 @@ use super::plan::{Attributes, Facts, Kind};
 use crate::remote::place::{is_link_target, lookup, may_link_to_share};
 use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, names};
 use crate::report::{Reporter, Vanished};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Error, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Attr, AttrChange, Delete, Expected, Extension, FileKind, Guard, Op, Refusal, Relocate, Upload};
 use proto::{Ino, Name, Time};
@@ -192,17 +192,24 @@ impl Source {
         Source { is_named: false, path: self.path.join(name), ..Source::named(node, "".as_ref(), self.origin) }
     }
 
+    /// The source that a save has put in this one's place, if that explains `error`. A local source is opened by its path.
+    pub(super) async fn successor(&self, error: &Error) -> Result<Option<Source>> {
+        let Some(entry) = self.node.entry() else { return Ok(None) };
+        if !matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) {
+            return Ok(None);
+        }
+        Ok(entry.successor().await?.map(|entry| Source { node: entry.into(), ..self.clone() }))
+    }
+
     /// Marks the failure of an entry that was removed after it was listed.
     pub async fn unless_vanished<T>(&self, result: Result<T>) -> Result<T> {
         let Err(error) = result else { return result };
         let is_gone = match self.node.entry() {
             _ if self.is_named || is_connection_failure(&error) => false,
             None => self.path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound),
-            Some(Entry { tree, path, attr }) => {
-                !tree.is_past() && matches!(Box::pin(tree.linked_inode(path, attr.ino)).await, Ok(None))
-            }
+            Some(Entry { tree, path, .. }) => !tree.is_past() && matches!(Box::pin(tree.find(path)).await, Ok(None)),
         };
-        Err(if is_gone { error.context(Vanished(shown(&self.path))) } else { error })
+        Err(if is_gone { error.context(Vanished(self.path.clone())) } else { error })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::node::Listing;
 use super::plan::{Action, Facts, Obstacle};
-use super::{Dir, Ends, Extra, Fate, Job, Node, Place, Selection, Source, Step, Top};
+use super::{Dir, Ends, Extra, Fate, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, Top};
 use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, files_in_flight, walk};
 use crate::report::Work;
 use anyhow::{Context, Result, anyhow};
@@ -38,6 +38,8 @@ pub(super) struct Pair {
     dir: Rc<Dir>,
     sources: Vec<Source>,
     target: Option<Node>,
+    /// The target as its directory lists it, if it is a shared folder.
+    folder: Option<Node>,
     origins: Rc<[usize]>,
     /// The action for its directory. `None` if the command names it.
     above: Option<Action>,
@@ -99,12 +101,21 @@ impl Step {
 impl Pair {
     fn named(Top { path, dir, target, sources, origin }: Top) -> Pair {
         let dir = Dir { place: dir.map_or_else(Default::default, Into::into), is_ready: true.into(), ..Dir::default() };
-        Pair { path, dir: Rc::new(dir), sources, target, origins: Rc::new([origin]), above: None, is_in_the_way: false }
+        Pair {
+            path,
+            dir: Rc::new(dir),
+            sources,
+            target,
+            folder: None,
+            origins: Rc::new([origin]),
+            above: None,
+            is_in_the_way: false,
+        }
     }
 
-    /// The path of a step that copies a file, with the target that it has now.
-    pub fn again(step: &Step, target: Option<Node>) -> Pair {
-        let top = Top { path: step.path.clone(), dir: None, target, sources: vec![step.input().clone()], origin: 0 };
+    /// The path of a step that copies a file, with the source and the target that it has now.
+    pub fn again(step: &Step, source: Source, target: Option<Node>) -> Pair {
+        let top = Top { path: step.path.clone(), dir: None, target, sources: vec![source], origin: 0 };
         Pair { dir: Rc::clone(&step.ends.dir), ..Pair::named(top) }
     }
 }
@@ -131,32 +142,47 @@ impl<'a, S: Selection> Survey<'a, S> {
     }
 
     pub async fn examine(&self, mut pair: Pair) -> Result<(Step, Vec<Pair>)> {
+        for _ in 1..MAX_ATTEMPTS {
+            let error = match self.examine_once(&mut pair).await {
+                Ok(examined) => return Ok(examined),
+                Err(error) => error,
+            };
+            let Some(source) = pair.sources.last_mut() else { return Err(error) };
+            *source = Box::pin(source.successor(&error)).await?.ok_or(error)?;
+        }
+        Box::pin(self.examine_once(&mut pair)).await
+    }
+
+    async fn examine_once(&self, pair: &mut Pair) -> Result<(Step, Vec<Pair>)> {
         let policy = &self.job.policy;
         let mut nodes = pair.sources.iter().map(|source| &source.node).chain(&pair.target);
         let is_skipped = policy.skips_folders && nodes.any(|node| matches!(node, Node::Folder(_)));
-        let fate = pair.sources.is_empty().then(|| self.fate(&pair)).flatten();
+        let fate = pair.sources.is_empty().then(|| self.fate(pair)).flatten();
         if let Some(Node::Folder(folder)) = pair.sources.last().map(|source| &source.node) {
             folder.check_share()?;
         }
         if is_skipped || fate == Some(Fate::Spare) {
-            return Ok((spared(pair.path), Vec::new()));
+            return Ok((spared(pair.path.clone()), Vec::new()));
         }
         self.resolve_clashes(&mut pair.sources);
-        let folder = pair.target.clone().filter(|node| matches!(node, Node::Folder(_)));
+        if matches!(pair.target, Some(Node::Folder(_))) {
+            pair.folder = pair.target.clone();
+        }
+        let folder = pair.folder.clone();
         for node in pair.sources.iter_mut().map(|source| &mut source.node).chain(&mut pair.target) {
             *node = node.clone().open().await?;
         }
         let target = pair.target.as_ref().map(Node::facts);
         let (mut action, source) = match pair.sources.last() {
             Some(source) => {
-                let (action, facts) = source.unless_vanished(self.decide(&pair, source).await).await?;
+                let (action, facts) = source.unless_vanished(self.decide(pair, source).await).await?;
                 (action, Some(facts))
             }
             None if fate == Some(Fate::Search) => (Action::Spare, None),
             None => (Action::Delete, None),
         };
         if action == Action::Displace {
-            action = Box::pin(self.obstacle(&pair, folder.as_ref())).await?.map_or(action, Action::Refuse);
+            action = Box::pin(self.obstacle(pair, folder.as_ref())).await?.map_or(action, Action::Refuse);
         }
         let is_in_the_way = pair.is_in_the_way || action == Action::Displace;
         let ends = Ends { folder, dir: Rc::clone(&pair.dir), ..Ends::default() };
@@ -166,7 +192,7 @@ impl<'a, S: Selection> Survey<'a, S> {
             Action::Equal | Action::Skip | Action::Refuse(_) => false,
             _ => !policy.is_shallow && (step.has_dir_source() || step.has_dir_target()),
         };
-        let children = if is_entered { Box::pin(self.enter(&pair, &mut step)).await? } else { Vec::new() };
+        let children = if is_entered { Box::pin(self.enter(pair, &mut step)).await? } else { Vec::new() };
         if let (Action::Merge | Action::Equal, Some(source), Some(target)) = (action, pair.sources.last(), &pair.target)
         {
             step.ends.is_outdated = self.selection.is_outdated(&source.node, target);
@@ -175,7 +201,7 @@ impl<'a, S: Selection> Survey<'a, S> {
         let is_idle = action == Action::Skip || action == Action::Equal && !self.job.adjusts(&step);
         if !is_idle {
             step.ends.source = pair.sources.pop().map(Box::new);
-            step.ends.target = pair.target;
+            step.ends.target = pair.target.take();
         }
         Ok((step, children))
     }
@@ -271,6 +297,7 @@ impl<'a, S: Selection> Survey<'a, S> {
             dir: Rc::clone(&own),
             sources,
             target: targets.remove(&name),
+            folder: None,
             origins: Rc::clone(&origins),
             above: Some(step.action),
             is_in_the_way: step.is_in_the_way,

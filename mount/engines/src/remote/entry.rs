@@ -165,6 +165,19 @@ impl Entry {
         self.attr.kind == FileKind::Dir
     }
 
+    /// The entry of the same type that a save has put in this one's place since it was listed. A file is open, so the
+    /// next save cannot take it away.
+    pub async fn successor(&self) -> Result<Option<Entry>, RemoteError> {
+        if self.tree.is_past() {
+            return Ok(None);
+        }
+        match Box::pin(self.tree.open_file(&self.path)).await {
+            Ok(now) if now.attr.kind == self.attr.kind && now.attr.ino != self.attr.ino => Ok(Some(now)),
+            Err(error @ RemoteError::Failed { .. }) => Err(error),
+            _ => Ok(None),
+        }
+    }
+
     /// The entry that a symlink leads to, with its real path.
     ///
     /// A link in a share must stay in it, or a member could make another user copy private files.

@@ -15,6 +15,7 @@ use crate::remote::{Entry, RemoteError};
 use bytes::Bytes;
 use content::READER_BYTES;
 use kfs_base::escape::printable;
+use kfs_client::OpenInode;
 use kfs_client::reply::{Extents, ReplyType, Xattrs};
 use proto::chunk::SealedValue;
 use proto::message::{
@@ -50,6 +51,8 @@ pub struct Tree {
     shares: Arc<shares::OpenShares>,
     /// The extents that came with [`Tree::open_file`]. Only the file's first read takes them.
     first_page: Option<Arc<Mutex<Option<ExtentPage>>>>,
+    /// Keeps the file of `first_page` readable, even if another client replaces it.
+    _open: Option<Arc<OpenInode>>,
     /// The bytes that readers may have in flight. See [`Tree::reserve`].
     budget: Arc<Semaphore>,
 }
@@ -93,6 +96,7 @@ impl Tree {
             link: None,
             shares: Arc::default(),
             first_page: None,
+            _open: None,
             budget,
         }
     }
@@ -156,7 +160,11 @@ impl Tree {
             None => self.entry(path, Op::View(View::Getattr { ino: self.root })).await?,
         };
         let first_page = found.page.map(|page| Arc::new(Mutex::new(Some(page))));
-        Ok(Entry { tree: Tree { first_page, ..self.clone() }, path: path.to_owned(), attr })
+        Ok(Entry {
+            tree: Tree { first_page, _open: found.open.map(Arc::new), ..self.clone() },
+            path: path.to_owned(),
+            attr,
+        })
     }
 
     /// Like [`Self::resolve`], but returns `None` if the path does not exist.
@@ -264,6 +272,16 @@ impl Tree {
         }
         let all: Xattrs = self.ask(path, Op::View(View::Xattrs { ino: attr.ino })).await?;
         Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect())
+    }
+
+    /// Call this before reading a file. Until the result is dropped, the file outlives its last name, as on a disk.
+    pub fn keep_open(&self, ino: Ino) -> Option<OpenInode> {
+        Some(self.expect_open()?.found(ino))
+    }
+
+    /// `None` in the past, where nothing is replaced.
+    fn expect_open(&self) -> Option<OpenInode> {
+        if self.is_past() { None } else { Some(self.session.client().handles().expect_open_inode()) }
     }
 
     /// One page of a file's extents, with the content of the small ones.

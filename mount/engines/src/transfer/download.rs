@@ -131,6 +131,7 @@ impl Download<'_> {
         let mut deliver = |(extent, content): (StoredExtent, Bytes)| {
             data(&extent, &content).inspect(|()| progress.inc(extent.len.into()))
         };
+        let _open = if with_content { tree.keep_open(ino) } else { None };
         let mut end = wanted.start;
         let mut reader = tree.session.reader(2..=MAX_WINDOW);
         // New connections would idle for a second while the reader's window grows to two chunks for each.

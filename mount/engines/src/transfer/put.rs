@@ -17,7 +17,7 @@ use crate::job::plan::{Existing, Facts, Kind};
 use crate::job::{Copied, Node, Place, Selection, Source, Step};
 use crate::remote::session::SessionError;
 use crate::remote::{Remote, Tree, pipeline};
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use blocks::Blocks;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -36,6 +36,16 @@ use std::sync::Mutex;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {0}")]
 pub struct UnreadableSource(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{source_path} changed during the upload, so {target} is left as it was; repeat the command when nothing writes to it"
+)]
+struct Rewritten {
+    source_path: String,
+    target: String,
+    is_large: bool,
+}
 
 /// One uploader per namespace. They outlive an interrupted transfer, to remove its temporary files.
 #[derive(Default)]
@@ -135,7 +145,13 @@ impl Transfer<'_> {
         } else {
             self.with_space(step, async || self.send_file(step, progress).await).await
         };
-        self.published(step, published)
+        match published {
+            // Saving a small file takes only a moment, and sending it again costs little.
+            Err(error) if matches!(error.downcast_ref(), Some(Rewritten { is_large: false, .. })) => {
+                Ok(Copied::Outdated(error))
+            }
+            published => self.published(step, published),
+        }
     }
 
     async fn send_file(&self, step: &Step, progress: &ProgressBar) -> Result<Attr> {
@@ -150,12 +166,9 @@ impl Transfer<'_> {
         let next = async || blocks.read().with_context(|| unreadable(path));
         let source = Some(LocalSource { file: &file, originals: &[] });
         let uploaded = uploader.send(&target, key_of(&target, meta.len()), source, next, &allowance, progress).await?;
-        ensure!(
-            blocks.are_current().await.with_context(|| unreadable(path))?,
-            "{} changed during the upload, so {} is left as it was; repeat the command when nothing writes to it",
-            shown(path),
-            shown(&step.path)
-        );
+        if !blocks.are_current().await.with_context(|| unreadable(path))? {
+            bail!(Rewritten { source_path: shown(path), target: shown(&step.path), is_large: is_large(meta.len()) });
+        }
         uploader.publish(uploaded, &target).await
     }
 

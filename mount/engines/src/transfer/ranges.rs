@@ -10,6 +10,7 @@ use crate::remote::{Entry, ExtentPage, RemoteError};
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
+use kfs_client::OpenInode;
 use kfs_client::content::{ExtentReader, MAX_WINDOW, ReadExtent};
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
@@ -24,6 +25,7 @@ const MIN_CHARGED_BYTES: u64 = 32 << 10;
 /// The version that a file had when it was opened.
 pub struct PinnedFile {
     entry: Entry,
+    _open: Option<OpenInode>,
     source: ReadExtent<SessionError>,
     /// Pages with the offsets that they describe, oldest first.
     pages: Mutex<VecDeque<(Range<u64>, Arc<ExtentPage>)>>,
@@ -31,9 +33,10 @@ pub struct PinnedFile {
 
 impl PinnedFile {
     pub async fn open(entry: Entry) -> Result<PinnedFile> {
+        let _open = entry.tree.keep_open(entry.attr.ino);
         let page = load_page(&entry, 0).await?;
         let entry = Entry { attr: page.attr.clone(), ..entry };
-        let file = PinnedFile { source: entry.tree.session.file_source(), entry, pages: Mutex::default() };
+        let file = PinnedFile { source: entry.tree.session.file_source(), entry, _open, pages: Mutex::default() };
         file.keep(0, page);
         Ok(file)
     }

@@ -163,7 +163,7 @@ impl Transfer<'_> {
             // Programs rename files in an outbox at any time.
             Err(error) if error.kind() == ErrorKind::NotFound && moves => return Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
-                return Err(error).context(unreadable(&path)).context(Vanished(shown(&path)));
+                return Err(error).context(unreadable(&path)).context(Vanished(path));
             }
             meta => meta.with_context(|| unreadable(&path))?,
         };

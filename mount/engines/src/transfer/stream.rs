@@ -3,8 +3,8 @@
 use super::download::Download;
 use super::flow::{Flow, Rate};
 use super::{STANDARD, dir_of, with_path};
-use crate::remote::{Entry, MAX_LINKS};
-use anyhow::{Result, ensure};
+use crate::remote::{Entry, MAX_LINKS, RemoteError};
+use anyhow::{Error, Result, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
@@ -107,11 +107,33 @@ pub async fn write_entry(file: &Entry, bwlimit: Rate, output: impl Write) -> Res
 }
 
 /// Writes the bytes that the file has in `range`, and downloads only their chunks.
+///
+/// If a save has replaced the file before its first byte was read, it writes the new version.
 pub async fn write_range(file: &Entry, range: Range<u64>, bwlimit: Rate, mut output: impl Write) -> Result<()> {
+    let mut has_begun = false;
+    let result = write_version(file, range.clone(), bwlimit, &mut output, &mut has_begun).await;
+    let is_gone = |error: &Error| matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }));
+    if !has_begun
+        && result.as_ref().is_err_and(is_gone)
+        && let Some(successor) = file.successor().await?
+    {
+        return Box::pin(write_version(&successor, range, bwlimit, output, &mut has_begun)).await;
+    }
+    result
+}
+
+async fn write_version(
+    file: &Entry,
+    range: Range<u64>,
+    bwlimit: Rate,
+    mut output: impl Write,
+    has_begun: &mut bool,
+) -> Result<()> {
     let (Entry { tree, path, attr }, mut written) = (file, range.start);
     ensure!(attr.kind == FileKind::File, "{} is not a file", shown(path));
     // Gaps are holes.
     let mut fill = |offset: u64, content: &[u8]| {
+        *has_begun = true;
         let [from, to] = [offset, offset + content.len() as u64].map(|at| at.clamp(range.start, range.end));
         io::copy(&mut io::repeat(0).take(from.saturating_sub(written)), &mut output)?;
         written = to;

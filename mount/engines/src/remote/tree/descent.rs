@@ -4,6 +4,7 @@ use super::{ExtentPage, PAGE_EXTENTS, Tree};
 use crate::remote::session::SessionError;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use kfs_client::OpenInode;
 use proto::chunk::SealedValue;
 use proto::message::{Attr, Extension, FileKind, MarkId, Op, Outcome, PathLookup, Refusal, View};
 use proto::{Ino, Name};
@@ -26,6 +27,8 @@ pub struct Descent {
     /// The target of `last`, if that is a symlink and the reply had it.
     pub target: Option<SealedValue>,
     pub page: Option<ExtentPage>,
+    /// Keeps the file of `page` open.
+    pub open: Option<OpenInode>,
 }
 
 impl Descent {
@@ -52,12 +55,14 @@ impl Tree {
     /// Follows `names` from `start`, until one is missing or not a directory.
     pub(crate) async fn descend(&self, start: Ino, names: &[Name], fetch: Fetch) -> Result<Descent, SessionError> {
         let mut found = Descent { missing: names.len(), ..Descent::default() };
+        let mut expected = if fetch == Fetch::Content { self.expect_open() } else { None };
         while found.missing > 0 && found.is_in_directory() {
             let (count, reply) = self.look_up(found.ino(start), &names[names.len() - found.missing..], fetch).await;
             match reply {
                 Ok((Outcome::Entry(attr), _)) => found.last = Some(attr),
                 Ok((Outcome::Extents { attr, extents, end }, payload)) => {
                     found.last = Some(attr.clone());
+                    found.open = expected.take().map(|open| open.found(attr.ino));
                     found.page = Some(ExtentPage::new(attr, extents, end, payload));
                 }
                 Ok((Outcome::Listing(mut listing), _)) if listing.entries.len() <= count => {

@@ -26,6 +26,7 @@ impl Uploader {
     }
 
     async fn copy_in_parts(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {
+        let _open = source.tree.keep_open(source.attr.ino);
         let can_clone = !source.tree.is_past() && source.attr.ino.namespace() == target.dir.namespace();
         let _reservation = source.tree.reserve(source.attr.allocated).await;
         self.quota.check_small(self, source.attr.allocated).await?;
