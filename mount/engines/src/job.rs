@@ -4,6 +4,7 @@
 //! pure planner gives each path an action, and the executor applies the plan. A dry run is the same run without its
 //! effects. Callers supply only a [`Selection`] of the entries and a [`Carrier`] for one file.
 
+mod deletions;
 mod execute;
 pub mod mass_deletion;
 mod moved;
@@ -161,6 +162,8 @@ pub struct Ends {
     pub litter: Vec<Name>,
     /// The target as its directory lists it, if it is a shared folder.
     folder: Option<Node>,
+    /// The command names the target.
+    is_named: bool,
     is_outdated: bool,
     /// The directory that holds the target.
     dir: Rc<Dir>,

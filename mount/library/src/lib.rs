@@ -181,8 +181,8 @@ impl Kfs {
         self.connection.run(path, async |home| self.remove_in(home, path).await)
     }
 
-    /// Removes a file, or a directory with its contents. A shared folder with members is emptied and stays, with the
-    /// directories above it; the call then fails with [`ErrorKind::HasMembers`].
+    /// Removes a file, or a directory with its contents. A shared folder with members stays, with the directories
+    /// above it; the call then fails with [`ErrorKind::HasMembers`]. The folder is emptied only if it is `path` itself.
     pub fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref().as_os_str();
         self.connection.run(path, async |home| home.remove(path, true).await)

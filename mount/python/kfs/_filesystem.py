@@ -489,7 +489,7 @@ class KfsFileSystem(AbstractFileSystem):
         self._run_list("remove", paths=[encode_path(normalize_path(path))], recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
-        """With `recursive`, a shared folder with members is emptied and stays, and the call fails with EBUSY."""
+        """A shared folder with members stays, and the call fails with EBUSY. It is emptied only if `path` names it."""
         self._ensure_current()
         if recursive and maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")

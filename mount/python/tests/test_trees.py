@@ -102,7 +102,7 @@ def test_put_names_a_directory_that_it_cannot_list(fs, top, tmp_path):
     (tmp_path / "closed").rmdir()
 
 
-def test_a_recursive_removal_empties_a_shared_folder_and_keeps_it_shared(fs, guest, top, mounted):
+def test_a_recursive_removal_empties_only_the_shared_folder_that_it_names(fs, guest, top, mounted):
     folder, shared = f"{top}/above{top}", f"/Shared/{USER}{top}"
     fs.mkdir(folder)
     run("kfs", "share", "--rw", folder, "guest")
@@ -112,7 +112,8 @@ def test_a_recursive_removal_empties_a_shared_folder_and_keeps_it_shared(fs, gue
             remover.rm(path, recursive=True, maxdepth=maxdepth)
         assert raised.value.errno == errno.EBUSY
         fs.pipe(f"{folder}/new", b"new")
-        assert guest.cat(shared, recursive=True) == {f"{shared}/new": b"new"}
+        kept = {f"{shared}/old/file": b"old"} if path == top else {}
+        assert guest.cat(shared, recursive=True) == {f"{shared}/new": b"new", **kept}
         assert fs.exists(f"{top}/above/private") == (path != top)
 
     os.symlink(f".kfs-shared/{USER}{top}", mounted / "link")

@@ -66,6 +66,6 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         kfs diff d/b.csv | grep -x -- -b; kfs diff 'd/[ab].txt' | grep -x -- -l; fails '--at' kfs diff d
         kfs diff d/team/plan 2>&1 | grep 'no earlier version'
         echo two >> d/team/plan; mv d/team/plan d/team/final; kfs diff d/team/final | grep -x +two
-        fails 'with members' k rm -r /d; is 'd d/team' find d"#;
+        fails 'with members' k rm -r /d; is team ls -A d; is 'one two' cat d/team/final"#;
     run(&User::new("globowner"), body);
 }

@@ -142,7 +142,7 @@ impl Comparison {
     }
 
     /// Applies the manual's exception: if `op` has removed the folder with members from the plain tree only, puts it
-    /// back there, empty. Returns whether it did.
+    /// back there. It keeps its files if a job of kfs has removed a parent. Returns whether it did.
     fn allow_kept_folder(&self, op: &Op, sharing: &Tree) -> Result<bool> {
         let removes = match op {
             Op::Remove { .. } | Op::Mirror { .. } | Op::Restore { deletes: true, .. } => true,
@@ -154,12 +154,17 @@ impl Comparison {
         if !removes || self.plain.mount.join(team).exists() || !sharing.contains_key(team) {
             return Ok(false);
         }
-        for dir in Vec::from_iter(team.ancestors()).into_iter().rev() {
-            let path = self.plain.mount.join(dir);
-            if let (false, Some(Entry::Dir { mode })) = (path.exists(), self.tree.get(dir)) {
-                fs::create_dir(&path)?;
-                fs::set_permissions(&path, PermissionsExt::from_mode(*mode))?;
-            }
+        let is_job = !matches!(self.interface, Interface::Mount | Interface::Sync);
+        let keeps_files = is_job && !matches!(op, Op::Remove { path } if path == team);
+        let is_kept = |name: &Path| team.starts_with(name) || keeps_files && name.starts_with(team);
+        for (name, entry) in self.tree.iter().filter(|(name, _)| is_kept(name)) {
+            let path = self.plain.mount.join(name);
+            let mode = match entry {
+                Entry::Dir { mode } if !path.exists() => fs::create_dir(&path).map(|()| mode)?,
+                Entry::File { mode, text } => fs::write(&path, text).map(|()| mode)?,
+                _ => continue,
+            };
+            fs::set_permissions(&path, PermissionsExt::from_mode(*mode))?;
         }
         for twin in [&self.plain, &self.sharing] {
             self.interface.settle(twin)?;

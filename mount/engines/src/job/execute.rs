@@ -6,6 +6,7 @@
 //! * A directory has its mode before it gets entries.
 //! * A mirror's mass deletion and the loss of a later edit need consent.
 
+use super::deletions::Deletions;
 use super::moved::MovedDirs;
 use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
 use super::survey::{Pair, Survey};
@@ -58,14 +59,14 @@ impl Job<'_> {
                 _ => {}
             }
         }
-        let removals = plan::removals(steps);
+        let Deletions { steps: removals, refusals } = Box::pin(Deletions::of(steps)).await?;
         let has_work = |step: &&Step| step.writes() || step.action == Action::Merge || self.adjusts(step);
         let mut waiting = Vec::from_iter(steps.iter().filter(has_work));
         if self.policy.extras == Extras::DeleteFirst {
             run.remove(removals.clone()).await?;
         }
         waiting = Box::pin(writes.write(waiting)).await?;
-        if self.policy.extras == Extras::DeleteLast && run.may_delete(steps).await? {
+        if self.policy.extras == Extras::DeleteLast && run.may_delete(Loss::of(steps, &removals)).await? {
             let (in_the_way, rest): (Vec<_>, Vec<_>) = removals.into_iter().partition(|step| step.is_in_the_way);
             run.remove(in_the_way).await?;
             waiting = Box::pin(writes.write(waiting)).await?;
@@ -78,6 +79,7 @@ impl Job<'_> {
         for step in waiting.iter().filter(|step| step.action == Action::Displace && step.ends.dir.is_ready.get()) {
             step.target.iter().try_for_each(|target| run.check(Err(refusal(step, Obstacle::of(target)))))?;
         }
+        refusals.into_iter().try_for_each(|refusal| run.check(Err(refusal.into())))?;
         writes.finish_dirs(steps).await?;
         run.confirm().await
     }
@@ -104,7 +106,9 @@ impl<'a> Run<'a> {
     }
 
     async fn remove_all(&self, steps: &[Step]) -> Result<()> {
-        self.remove(plan::removals(steps)).await?;
+        let Deletions { steps, refusals } = Box::pin(Deletions::of(steps)).await?;
+        self.remove(steps).await?;
+        refusals.into_iter().try_for_each(|refusal| self.check(Err(refusal.into())))?;
         self.confirm().await
     }
 
@@ -149,14 +153,14 @@ impl<'a> Run<'a> {
     }
 
     /// Whether a mirror may delete. If not, the job has failed.
-    async fn may_delete(&self, steps: &[Step]) -> Result<bool> {
+    async fn may_delete(&self, loss: Loss) -> Result<bool> {
         let Job { settings, reporter, failures, .. } = self.job;
         if failures.is_serious() {
             let outcome = if settings.dry_run { "extra files are not listed" } else { "nothing was deleted" };
             reporter.notice(format!("{outcome}, because a path has failed"));
             return Ok(false);
         }
-        Ok(failures.check(self.confirm_loss(Loss::of(steps)).await)?.is_some())
+        Ok(failures.check(self.confirm_loss(loss).await)?.is_some())
     }
 
     async fn confirm_loss(&self, Loss { files, total, needs_consent }: Loss) -> Result<()> {

@@ -238,8 +238,8 @@ impl<T> Step<T> {
 }
 
 impl Loss {
-    pub fn of<T>(steps: &[Step<T>]) -> Loss {
-        let files = removals(steps).iter().filter(|step| !step.has_dir_target()).count() as u64;
+    pub fn of<T>(steps: &[Step<T>], removals: &[&Step<T>]) -> Loss {
+        let files = removals.iter().filter(|step| !step.has_dir_target()).count() as u64;
         let sources = || steps.iter().filter(|step| step.source.is_some() && !step.has_dir_source());
         let remaining = sources().filter(|step| step.replaced().is_some()).count() as u64;
         let new = sources().count() as u64 - remaining;

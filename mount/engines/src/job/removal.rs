@@ -1,7 +1,7 @@
 //! Removes remote files and trees, as a job without sources.
 //!
 //! An entry that stays or fails keeps the directories above it, and the rest is removed. Like a mount point, a shared
-//! folder with members is emptied, but stays.
+//! folder with members stays.
 
 use super::plan::{Extras, Policy};
 use super::{Check, Extra, Fate, Job, Node, Place, Selection, Settings, Source, Top};

@@ -185,7 +185,7 @@ impl<'a, S: Selection> Survey<'a, S> {
             action = Box::pin(self.obstacle(pair, folder.as_ref())).await?.map_or(action, Action::Refuse);
         }
         let is_in_the_way = pair.is_in_the_way || action == Action::Displace;
-        let ends = Ends { folder, dir: Rc::clone(&pair.dir), ..Ends::default() };
+        let ends = Ends { folder, is_named: pair.above.is_none(), dir: Rc::clone(&pair.dir), ..Ends::default() };
         let mut step = Step { path: pair.path.clone(), action, source, target, is_in_the_way, ends };
         let is_entered = match action {
             Action::Merge => true,

@@ -41,7 +41,7 @@ impl Child {
     }
 
     /// Fails for a folder that has members.
-    pub(crate) async fn refuse_members(&self) -> Result<(), RemoteError> {
+    pub async fn refuse_members(&self) -> Result<(), RemoteError> {
         let Some(share) = self.folder else { return Ok(()) };
         self.listed.tree.refuse_members(&self.listed.path, share).await
     }

@@ -68,7 +68,7 @@ fn a_listing_opens_no_share() {
 }
 
 #[test]
-fn a_removal_or_mirror_empties_a_folder_with_members_and_fails() {
+fn a_removal_or_mirror_leaves_a_folder_with_members_alone_and_fails() {
     for is_mirror in [false, true] {
         with_folder(async |home, dir| {
             std::fs::create_dir(dir.join("empty"))?;
@@ -87,6 +87,8 @@ fn a_removal_or_mirror_empties_a_folder_with_members_and_fails() {
                 false => Ok(home.remove(path("/work"), true).await?),
             };
             assert!(has_members(remove().await));
+            assert_eq!(files(home, "/work").await?, "/work/team/plan=old /work/team/sub/draft=old");
+            assert!(has_members(home.remove(path("/work/team"), true).await));
             assert_eq!(files(home, "/work").await?, "");
             assert!(is_folder(home, "/work/team").await?);
 
@@ -184,9 +186,9 @@ fn a_moved_folder_returns_only_if_a_restore_would_delete_it() {
         restore(home, "/work", "before", Mode::Replace).await?;
         assert_eq!(read(home, "/work/team/plan").await?, "old");
         assert!(!is_folder(home, "/work/team").await? && is_folder(home, "/work/new/moved").await?);
-        let emptied = restore(home, "/work", "before", Mode::Exact).await;
-        assert!(has_members(emptied) && is_folder(home, "/work/new/moved").await?);
-        assert_eq!(files(home, "/work").await?, ORIGINAL);
+        let refused = restore(home, "/work", "before", Mode::Exact).await;
+        assert!(has_members(refused) && is_folder(home, "/work/new/moved").await?);
+        assert_eq!(files(home, "/Shared/alice/crew").await?, ORIGINAL_IN_SHARE);
         Ok(())
     });
 }

@@ -13,7 +13,7 @@ use kfs_base::escape::shown;
 use kfs_engines::arguments::in_order;
 use kfs_engines::job::{Change, Removal};
 use kfs_engines::remote::place::SHARED;
-use kfs_engines::remote::{Tree, VISITS_IN_FLIGHT, is_connection_failure, umask};
+use kfs_engines::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, is_connection_failure, umask};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::upload::{Block, Overwrite};
 use kfs_engines::transfer::{Direction, Options, Transfer};
@@ -105,6 +105,12 @@ impl Lists<'_> {
     /// Removes files and empty directories, as if one by one.
     pub fn remove(&self, paths: &[PathBuf]) -> Result<()> {
         self.run(paths.first(), async |home, failures| {
+            let folders = inner_folders(home, paths).await?;
+            for folder in &folders {
+                failures.add(RemoteError::HasMembers { path: shown(folder) }.into());
+            }
+            let is_kept = |path: &&PathBuf| folders.iter().any(|dir| path.starts_with(dir) || dir.starts_with(path));
+            let paths = Vec::from_iter(paths.iter().filter(|path| !is_kept(path)));
             let remove = async |index: usize| {
                 let path = paths[index].as_os_str();
                 named(path, self.kfs.remove_in(home, path).await)
@@ -193,6 +199,23 @@ impl Reporter for Parts<'_> {
         let local_number = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
         self.report(&json!({ "failed": [format!("{:?}", engine_kind(error)), format!("{error:#}"), local_number] }));
     }
+}
+
+/// The shared folders with members that `paths` lists together with their parents. A removal does not empty them.
+async fn inner_folders<'p>(home: &Tree, paths: &'p [PathBuf]) -> anyhow::Result<BTreeSet<&'p Path>> {
+    let listed = BTreeSet::from_iter(paths.iter().map(PathBuf::as_path));
+    let parents = BTreeSet::from_iter(paths.iter().filter_map(|path| path.parent()));
+    let inner = parents.into_iter().filter(|dir| dir.parent().is_some_and(|above| listed.contains(above)));
+    let check = async |dir: &'p Path| {
+        let checked = async { home.child_at(dir.as_os_str()).await?.0.refuse_members().await };
+        match checked.await {
+            Err(RemoteError::HasMembers { .. }) => Ok(Some(dir)),
+            // The removal reports the paths that it cannot find.
+            checked => unless_outage(checked.map_err(anyhow::Error::from)).map(|_| None),
+        }
+    };
+    let folders: Vec<_> = stream::iter(inner).map(&check).buffer_unordered(VISITS_IN_FLIGHT).try_collect().await?;
+    Ok(folders.into_iter().flatten().collect())
 }
 
 /// Replaces the symlinks in the sources' directories, and drops `/Shared` and its owners, which only hold other sources.

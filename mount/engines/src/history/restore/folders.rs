@@ -154,6 +154,7 @@ impl Part {
         }
         let mut batch = Batch::new(Target { live: &live, ..home }, mode, undo);
         let Some(source) = source else {
+            home.live.child_at(&path).await?.0.refuse_members().await?;
             batch.remove(&path, None).await?;
             batch.finish()?;
             home.live.remove_entry(&path).await?;

@@ -171,7 +171,7 @@ fn a_spared_entry_keeps_the_directories_above_it() {
         step("/t/d", Replace, Some(FILE), Some(FILE)),
     ];
     assert_eq!(paths(vec![removals(&steps)]), ["/t/a/b/other /t/a/bb /t/c"]);
-    assert_eq!(Loss::of(&steps), Loss { files: 2, total: 3, needs_consent: false });
+    assert_eq!(Loss::of(&steps, &removals(&steps)), Loss { files: 2, total: 3, needs_consent: false });
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn a_mirror_needs_consent_for_deletions_that_new_files_do_not_make_up_for() {
         steps.extend((0..remaining).map(|_| step("/t/same", Equal, Some(FILE), Some(FILE))));
         steps.extend((0..new).map(|_| step("/t/new", Create, Some(FILE), None)));
         let expected = Loss { files: deleted, total: deleted + remaining, needs_consent };
-        assert_eq!(Loss::of(&steps), expected, "with {new} new files");
+        assert_eq!(Loss::of(&steps, &removals(&steps)), expected, "with {new} new files");
     }
 }
 
