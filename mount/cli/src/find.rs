@@ -9,7 +9,6 @@ use super::terminal::Terminal;
 use crate::location::Spellings;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use delete::Match;
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -134,30 +133,27 @@ impl FindArgs {
         let now = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
         let search = Search { args: self, spellings, newer, now_nanos: now.into() };
         let failures = &Failures::new(&terminal);
-        let mut roots = Vec::new();
+        let mut starts = Vec::new();
         let mut entries = std::pin::pin!(tree.open_all(paths));
         while let Some(entry) = entries.next().await {
-            roots.extend(failures.check(entry)?.map(|entry| Node::Start(Box::new(entry))));
+            starts.extend(failures.check(entry)?);
         }
-        let visit = async |node| anyhow::Ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
+        let is_printing = !self.delete || self.print || self.print0 || self.json;
         let print = |entry: &Entry| {
-            let line = self.format(&spellings.of(&entry.path), &entry.attr);
-            Ok(std::io::stdout().write_all(&line).map_err(PrintError::from)?)
-        };
-        let mut matches = Vec::new();
-        let emit = |found: Match| {
-            if !self.delete {
-                return print(&found.entry);
-            }
-            // As in find(1), the working directory stays.
-            if !is_dot(&spellings.of(&found.entry.path)) {
-                matches.push(found);
+            if is_printing {
+                let line = self.format(&spellings.of(&entry.path), &entry.attr);
+                std::io::stdout().write_all(&line).map_err(PrintError::from)?;
             }
             Ok(())
         };
-        walk(roots, &ProgressBar::hidden(), &visit, emit).await?;
-        let deleted = delete::delete(tree, matches, failures).await?;
-        deleted.iter().filter(|_| self.print || self.print0 || self.json).try_for_each(print)?;
+        if self.delete {
+            Box::pin(delete::delete(&search, tree, &starts, failures, print)).await?;
+        } else {
+            let roots = starts.into_iter().map(|entry| Node::Start(Box::new(entry))).collect();
+            let visit =
+                async |node| anyhow::Ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
+            walk(roots, &ProgressBar::hidden(), &visit, |entry| print(&entry)).await?;
+        }
         std::io::stdout().flush().map_err(PrintError::from)?;
         failures.finish()
     }

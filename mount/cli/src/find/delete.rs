@@ -1,52 +1,92 @@
-//! `kfs find -delete`: removes the matches after the search, deepest first. As in find(1), a directory must be empty.
+//! `kfs find -delete`: a removal that selects the matches. As in find(1), a directory must be empty.
 
+use super::is_dot;
+use super::search::{Search, is_empty_file};
 use anyhow::Result;
-use kfs_engines::remote::{Child, Entry, RemoteError, Tree, pipeline};
-use kfs_engines::report::Failures;
-use proto::message::Refusal;
-use proto::{Ino, Name};
-use std::cmp::Reverse;
+use kfs_base::escape::shown;
+use kfs_engines::job::plan::{self, Action};
+use kfs_engines::job::{Change, Extra, Fate, Node, Place, Removal, Settings, Step, Top};
+use kfs_engines::remote::{Entry, RemoteError, Tree, is_generated, is_moved, pipeline};
+use kfs_engines::report::{Failures, Silent};
+use proto::message::{FileKind, Refusal};
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-pub struct Match {
-    pub entry: Entry,
-    /// `None` for a starting point.
-    pub place: Option<(Ino, Name)>,
-    /// The directory passes `-empty` only if its entries are deleted too.
-    pub is_tentative: bool,
-}
+/// Passes each deleted entry to `print`.
+pub async fn delete(
+    search: &Search<'_>,
+    home: &Tree,
+    starts: &[Entry],
+    failures: &Failures<'_>,
+    print: impl Fn(&Entry) -> Result<()>,
+) -> Result<()> {
+    let find_top = async |origin: usize| failures.check(top(home, &starts[origin], origin).await);
+    let mut tops = Vec::from_iter(pipeline((0..starts.len()).map(&find_top)).await?.into_iter().flatten());
+    tops.sort_by_key(|top| top.origin);
 
-/// Returns the deleted entries.
-pub async fn delete(home: &Tree, mut matches: Vec<Match>, failures: &Failures<'_>) -> Result<Vec<Entry>> {
-    let step = |found: &Match| found.entry.is_dir().then(|| Reverse(Path::new(&found.entry.path).iter().count()));
-    matches.sort_by_key(step);
-    let mut deleted = Vec::new();
-    while let Some(first) = matches.first().map(step) {
-        let count = matches.partition_point(|found| step(found) == first);
-        let remove = async |found: Match| {
-            let is_deleted = failures.check(delete_one(home, &found).await)?;
-            Ok((is_deleted == Some(true)).then_some(found.entry))
-        };
-        deleted.extend(pipeline(matches.drain(..count).map(&remove)).await?.into_iter().flatten());
+    let deleted = RefCell::new(Vec::new());
+    let note = |change: Change<'_>| deleted.borrow_mut().push(change.path.to_owned());
+    let select = |extra: Extra<'_>| fate(search, &starts[extra.origin], extra);
+    let settings = Settings { on_change: Some(&note), ..Settings::default() };
+    let removal = Removal { recursive: true, select: Some(&select), settings };
+    let steps = removal.run(home, tops, &Silent, failures).await?;
+    // With `-empty`, such a directory is no match.
+    if !search.args.empty {
+        name_full_directories(&steps, failures);
     }
-    Ok(deleted)
+    let entries = steps.iter().filter_map(|step| Some((&step.path, step.ends.target.as_ref()?.entry()?)));
+    let entries = HashMap::<_, _>::from_iter(entries);
+    deleted.take().iter().try_for_each(|path| print(entries[path]))
 }
 
-async fn delete_one(home: &Tree, found: &Match) -> Result<bool, RemoteError> {
-    let Entry { tree, path, attr } = &found.entry;
-    let (child, place) = match found.place.clone() {
-        _ if attr.ino == tree.root => match home.child_at(path).await {
-            Ok((child, place)) if child.folder.is_some() => (child, place),
-            Err(error @ RemoteError::Failed { .. }) => return Err(error),
-            // This is the home's root, or a share that the command names by another path than its folder.
-            _ => return Ok(false),
-        },
-        Some(place) => (Child::from(found.entry.clone()), place),
-        None => (Child::from(found.entry.clone()), tree.parent(path).await?),
+async fn top(home: &Tree, start: &Entry, origin: usize) -> Result<Top, RemoteError> {
+    let Entry { tree, path, attr } = start;
+    let top = Top { path: path.into(), dir: None, target: Some(start.clone().into()), sources: Vec::new(), origin };
+    if attr.ino != tree.root {
+        let (dir, _) = tree.parent(path).await?;
+        return Ok(Top { dir: Some(Place::Remote(tree.clone(), dir)), ..top });
+    }
+    match home.child_at(path).await {
+        Ok((child, (dir, _))) if child.folder.is_some() => {
+            Ok(Top { dir: Some(Place::Remote(child.listed.tree.clone(), dir)), target: Some(child.into()), ..top })
+        }
+        Err(error @ RemoteError::Failed { .. }) => Err(error),
+        // This is the home's root, or a share that the command names by another path than its folder.
+        _ => Ok(top),
+    }
+}
+
+fn fate(search: &Search<'_>, start: &Entry, Extra { path, node, .. }: Extra<'_>) -> Fate {
+    let depth = path.strip_prefix(&start.path).map_or(0, |below| below.iter().count());
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    if depth > 0 && (!search.descends(depth - 1) || is_moved(name) || is_generated(name)) {
+        return Fate::Spare;
+    }
+    let attr = match node {
+        Node::Folder(child) => &child.closed_attr(),
+        _ => &node.entry().expect("a search is remote").attr,
     };
-    match child.remove(place).await {
-        Err(RemoteError::NotFound { .. }) => Ok(false),
-        Err(RemoteError::Refused { refusal: Refusal::NotEmpty, .. }) if found.is_tentative => Ok(false),
-        deleted => deleted.map(|()| true),
+    let is_dir = attr.kind == FileKind::Dir;
+    // The removal keeps a directory unless all its entries go.
+    let is_match = search.accepts(path.as_os_str(), attr, depth, is_dir || is_empty_file(attr));
+    // As in find(1), the working directory stays.
+    if is_match && !is_dot(&search.spellings.of(path.as_os_str())) {
+        Fate::Delete
+    } else if is_dir && search.descends(depth) {
+        Fate::Search
+    } else {
+        Fate::Spare
+    }
+}
+
+/// Fails for each matching directory that holds an entry which does not match.
+fn name_full_directories(steps: &[Step], failures: &Failures<'_>) {
+    let removable = HashSet::<&Path>::from_iter(plan::removals(steps).into_iter().map(|step| &*step.path));
+    for step in steps.iter().rev() {
+        if step.action == Action::Delete && !removable.contains(&*step.path) {
+            failures.add(RemoteError::Refused { path: shown(&step.path), refusal: Refusal::NotEmpty }.into());
+        }
     }
 }

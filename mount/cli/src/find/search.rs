@@ -1,7 +1,6 @@
 //! Visits the entries of `kfs find`. A file is tested as it is listed, so only matches and directories take memory.
 
 use super::FindArgs;
-use super::delete::Match;
 use crate::location::Spellings;
 use anyhow::{Context, Result};
 use kfs_base::escape::shown;
@@ -36,13 +35,13 @@ pub struct Row {
 }
 
 impl Search<'_> {
-    pub async fn visit(&self, node: Node) -> Result<Visited<Node, Match>> {
-        let (entry, place, depth) = match node {
-            Node::Start(entry) => (*entry, None, 0),
+    pub async fn visit(&self, node: Node) -> Result<Visited<Node, Entry>> {
+        let (entry, depth) = match node {
+            Node::Start(entry) => (*entry, 0),
             Node::Below { dir, depth, row } => {
                 let Row { name, attr, folder } = *row;
                 let listed = Entry { tree: dir.tree.clone(), path: child(&dir.path, &name), attr };
-                (Child { listed, folder }.open().await?, Some((dir.attr.ino, name)), depth)
+                (Child { listed, folder }.open().await?, depth)
             }
         };
         let mut children = Vec::new();
@@ -54,9 +53,8 @@ impl Search<'_> {
                 listed => listed.with_context(|| format!("cannot list {}", shown(&entry.path)))?,
             };
         }
-        let is_tentative = self.args.empty && !is_empty && self.args.delete && entry.is_dir();
-        let is_match = self.accepts(&entry.path, &entry.attr, depth, is_empty || is_tentative);
-        Ok(Visited { output: is_match.then(|| Match { entry, place, is_tentative }), children })
+        let is_match = self.accepts(&entry.path, &entry.attr, depth, is_empty);
+        Ok(Visited { output: is_match.then_some(entry), children })
     }
 
     /// The entries that need a visit, in name order, and whether the directory is empty.
@@ -96,11 +94,11 @@ impl Search<'_> {
         Ok((rows.into_iter().map(node).collect(), is_empty))
     }
 
-    fn descends(&self, depth: usize) -> bool {
+    pub fn descends(&self, depth: usize) -> bool {
         self.args.maxdepth.is_none_or(|max| depth < max)
     }
 
-    fn accepts(&self, path: &OsStr, attr: &Attr, depth: usize, is_empty: bool) -> bool {
+    pub fn accepts(&self, path: &OsStr, attr: &Attr, depth: usize, is_empty: bool) -> bool {
         (is_empty || !self.args.empty)
             && self.args.mindepth.is_none_or(|min| depth >= min)
             && self.newer.is_none_or(|time| attr.mtime > time)
@@ -108,6 +106,6 @@ impl Search<'_> {
     }
 }
 
-fn is_empty_file(attr: &Attr) -> bool {
+pub fn is_empty_file(attr: &Attr) -> bool {
     attr.kind == FileKind::File && attr.size == 0
 }

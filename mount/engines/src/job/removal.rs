@@ -4,7 +4,7 @@
 //! folder with members stays.
 
 use super::plan::{Extras, Policy};
-use super::{Check, Extra, Fate, Job, Node, Place, Selection, Settings, Source, Top};
+use super::{Check, Extra, Fate, Job, Node, Place, Selection, Settings, Source, Step, Top};
 use crate::remote::{RemoteError, Tree, names, refuse_dot};
 use crate::report::{Failures, Reporter, Silent};
 use anyhow::Result;
@@ -47,13 +47,14 @@ impl Removal<'_> {
         Ok(Top { path: path.into(), dir, target: Some(node), sources: Vec::new(), origin })
     }
 
+    /// Returns the plan that it has carried out.
     pub async fn run(
         &self,
         home: &Tree,
         mut tops: Vec<Top>,
         reporter: &dyn Reporter,
         failures: &Failures<'_>,
-    ) -> Result<()> {
+    ) -> Result<Vec<Step>> {
         let whole = || tops.iter().filter(|_| self.select.is_none());
         let roots = Vec::from_iter(whole().filter(|top| top.dir.is_none()).filter_map(|top| top.target.clone()));
         // A path in another's tree would be listed and named twice.
@@ -65,7 +66,8 @@ impl Removal<'_> {
         let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
         let job = Job { policy, settings: self.settings, reporter, failures };
         let check = if self.select.is_some() { Check::Version } else { Check::Path };
-        job.remove(&job.plan(tops, self).await?, check, &|error| error).await?;
+        let steps = job.plan(tops, self).await?;
+        job.remove(&steps, check, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
             let shares = home.session.shares().await.map_err(RemoteError::call(&root.path))?;
             let share = shares.iter().find(|share| share.namespace == root.attr.ino.namespace());
@@ -77,7 +79,7 @@ impl Removal<'_> {
                 }
             }))?;
         }
-        Ok(())
+        Ok(steps)
     }
 }
 

@@ -125,7 +125,7 @@ impl Lists<'_> {
             let find = async |path: &PathBuf| failures.check(removal.find(home, path.as_os_str(), 0).await);
             self.until_cancelled(async {
                 let tops: Vec<_> = stream::iter(paths).map(&find).buffered(VISITS_IN_FLIGHT).try_collect().await?;
-                removal.run(home, tops.into_iter().flatten().collect(), &self.parts, failures).await
+                removal.run(home, tops.into_iter().flatten().collect(), &self.parts, failures).await.map(drop)
             })
             .await
         })
