@@ -103,6 +103,11 @@ pub trait Selection {
     /// Whether two entries that are not directories have the same content.
     async fn is_equal(&self, source: &Source, path: &Path, target: &Node) -> Result<bool>;
 
+    /// Whether the target is a copy that kfs has made of this source, and that nobody has changed. It is not newer then.
+    fn is_earlier_copy(&self, _source: &Source, _target: &Node) -> bool {
+        false
+    }
+
     /// Whether a target that stays needs [`Carrier::adjust`] for more than the mode and time that the policy gives it.
     fn is_outdated(&self, source: &Node, target: &Node) -> bool;
 }

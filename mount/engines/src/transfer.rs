@@ -5,6 +5,7 @@
 //! transfer keeps the parts that it can verify.
 
 pub mod attributes;
+mod copies;
 mod copy;
 pub mod delta;
 pub mod download;

@@ -138,14 +138,7 @@ impl Node {
             FileKind::Symlink => Kind::Symlink,
             _ => Kind::Special,
         };
-        Facts {
-            kind,
-            mode: attr.mode,
-            mtime: attr.mtime,
-            bytes: attr.allocated,
-            is_top: attr.ino == tree.root,
-            is_expendable: true,
-        }
+        Facts { kind, mode: attr.mode, mtime: attr.mtime, bytes: attr.allocated, is_top: attr.ino == tree.root }
     }
 
     /// Deletes this file or empty directory from `dir`. False if it is gone already.
@@ -363,8 +356,6 @@ fn local_facts(meta: &Metadata) -> Facts {
         mtime: mtime_of(meta),
         bytes: if kind == Kind::File { meta.len() } else { 0 },
         is_top: false,
-        // A copy has its source's earlier time, whereas an edit is no older than the file itself.
-        is_expendable: matches!((meta.modified(), meta.created()), (Ok(modified), Ok(created)) if modified < created),
     }
 }
 

@@ -20,8 +20,6 @@ pub struct Facts {
     pub bytes: u64,
     /// The command names it, or it is the root of a share. Its mode may be what keeps a tree private.
     pub is_top: bool,
-    /// Replacing this target loses nothing: history keeps it, or nobody has edited it since it was copied.
-    pub is_expendable: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -165,10 +163,9 @@ impl Policy {
         }
     }
 
-    /// Whether a later edit of this target would be kept. A restore and a mirror are meant to undo edits.
+    /// Whether a later edit of this target would be kept. A restore is meant to undo edits.
     pub fn protects(&self, target: &Facts) -> bool {
-        let is_undone = self.is_exact || self.deletes() && target.is_expendable;
-        self.keeps_newer || self.existing == Existing::Update && target.kind == Kind::File && !is_undone
+        self.keeps_newer || self.existing == Existing::Update && target.kind == Kind::File && !self.is_exact
     }
 
     /// The owner must be able to fill a local directory.

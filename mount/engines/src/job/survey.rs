@@ -233,7 +233,15 @@ impl<'a, S: Selection> Survey<'a, S> {
 
     async fn decide(&self, pair: &Pair, source: &Source) -> Result<(Action, Facts)> {
         let facts = self.selection.facts(source)?;
-        let target = pair.target.as_ref().map(Node::facts);
+        let mut target = pair.target.as_ref().map(Node::facts);
+        if let (Some(old), Some(node)) = (&mut target, &pair.target)
+            && old.mtime > facts.mtime
+            && !old.is_dir()
+            && self.job.policy.protects(old)
+            && self.selection.is_earlier_copy(source, node)
+        {
+            old.mtime = facts.mtime;
+        }
         let decide = |is_equal| self.job.policy.decide(&facts, target.as_ref(), pair.above.is_none(), is_equal);
         let is_equal = match &pair.target {
             Some(target) if decide(true) != decide(false) => {

@@ -1,6 +1,7 @@
 //! Downloads one file or symlink of a transfer, or writes files to a stream.
 
 use super::attributes::{inherit, remote_mode};
+use super::copies::CopyState;
 use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten};
 use super::partial::{Partial, remove_expired};
@@ -170,6 +171,8 @@ impl Transfer<'_> {
             rustix::fs::utimensat(CWD, complete, &only_mtime(attr.mtime), AtFlags::SYMLINK_NOFOLLOW)
                 .map_err(io::Error::from)?;
         }
+        // This is the copy's state once it has its name.
+        self.copies.add(step.input(), &CopyState::from(&complete.symlink_metadata()?));
         if self.options.no_clobber {
             match rustix::fs::renameat_with(CWD, complete, CWD, &step.path, RenameFlags::NOREPLACE) {
                 Err(Errno::EXIST) => return Ok(Copied::Skipped),

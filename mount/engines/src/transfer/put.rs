@@ -8,6 +8,7 @@ pub(super) mod source;
 
 pub(super) use moving::Mover;
 
+use super::copies::CopyState;
 use super::run::{Direction, Transfer};
 use super::sources::open_file;
 use super::stream::Stream;
@@ -227,7 +228,16 @@ impl Transfer<'_> {
 
     /// Only the condition of [`Transfer::target`] causes `Exists` and `Conflict`.
     pub(super) fn published(&self, step: &Step, result: Result<Attr>) -> Result<Copied> {
-        let Err(error) = result else { return result.map(|attr| Copied::Bytes(attr.size)) };
+        let error = match result {
+            Ok(attr) => {
+                // What a stream has delivered is an edit, even if the next one has the same path.
+                if self.stream(step.input()).is_none() {
+                    self.copies.add(step.input(), &CopyState::from(&attr));
+                }
+                return Ok(Copied::Bytes(attr.size));
+            }
+            Err(error) => error,
+        };
         match error.downcast_ref() {
             Some(SessionError::Refused(Refusal::Exists)) if self.options.no_clobber => Ok(Copied::Skipped),
             Some(SessionError::Refused(Refusal::Exists | Refusal::Conflict)) => {

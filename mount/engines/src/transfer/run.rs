@@ -1,5 +1,6 @@
 //! Runs `put`, `get` and `cp` as jobs. They differ only in which of their ends are remote.
 
+use super::copies::Copies;
 use super::copy::Projects;
 use super::delta::Index;
 use super::flow::Flow;
@@ -45,6 +46,7 @@ pub struct Transfer<'a> {
     pub(super) job: Job<'a>,
     pub(super) flow: Flow,
     pub(super) index: Index,
+    pub(super) copies: Copies,
     pub(super) mover: Option<Mover>,
     /// By [`crate::job::Source::origin`].
     pub(super) scopes: Vec<Scope>,
@@ -126,6 +128,7 @@ impl<'a> Transfer<'a> {
             job: Job { policy: options.policy(direction), settings: options.settings(), reporter, failures },
             flow: Flow::new(options.bwlimit),
             index: options.index.cloned().unwrap_or_else(Index::of_user),
+            copies: Copies::of_user(),
             mover: None,
             scopes: Vec::new(),
             nested: RefCell::default(),

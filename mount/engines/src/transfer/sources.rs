@@ -3,6 +3,7 @@
 //! A mirror follows no symlink, and enters no mount or synced folder by itself. A path that the filter omits stays.
 
 use super::attributes::{local_mode, remote_mode};
+use super::copies::SinceCopy;
 use super::download::Download;
 use super::exclude::Root;
 use super::own_files::{self, Exclusions, STATE_DIR};
@@ -338,6 +339,15 @@ impl Selection for Transfer<'_> {
                 Download { tree, path, ino: attr.ino, allowance, progress }.equals(attr, &file).await
             }
             _ => Ok(false),
+        }
+    }
+
+    /// Without `-u`, nothing else would keep `--keep-newer` from copying an unchanged source again.
+    fn is_earlier_copy(&self, source: &Source, target: &Node) -> bool {
+        match self.copies.find(source, target) {
+            Some(SinceCopy::SameMtime) => self.options.update,
+            Some(SinceCopy::OtherMtime) => true,
+            None => false,
         }
     }
 

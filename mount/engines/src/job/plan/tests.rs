@@ -3,14 +3,8 @@
 use super::Action::{Create, Delete, Displace, Equal, Merge, Refuse, Replace, ReplaceNewer, Skip, Spare};
 use super::*;
 
-const FILE: Facts = Facts {
-    kind: Kind::File,
-    mode: 0o644,
-    mtime: Time { secs: 10, nanos: 0 },
-    bytes: 1,
-    is_top: false,
-    is_expendable: true,
-};
+const FILE: Facts =
+    Facts { kind: Kind::File, mode: 0o644, mtime: Time { secs: 10, nanos: 0 }, bytes: 1, is_top: false };
 const NEWER: Facts = Facts { mtime: Time { secs: 10, nanos: 1 }, ..FILE };
 const DIR: Facts = Facts { kind: Kind::Dir, mode: 0o755, bytes: 0, ..FILE };
 const LINK: Facts = Facts { kind: Kind::Symlink, mode: 0o777, bytes: 0, ..FILE };
@@ -57,7 +51,6 @@ fn only_a_job_that_deletes_removes_a_directory_and_a_careful_one_replaces_nothin
 
 #[test]
 fn an_existing_file_follows_the_policy() {
-    let edited = Facts { is_expendable: false, ..NEWER };
     let differs = Refuse(Obstacle::Differs);
     // The actions for other content, and for the same.
     for (policy, target, expected) in [
@@ -69,9 +62,8 @@ fn an_existing_file_follows_the_policy() {
         (UPDATE, FILE, [Replace, Equal]),
         (UPDATE, NEWER, [ReplaceNewer, Equal]),
         (UPDATE, Facts { kind: Kind::Symlink, ..NEWER }, [Replace, Equal]),
-        (MIRROR, NEWER, [Replace, Equal]),
-        (MIRROR, edited, [ReplaceNewer, Equal]),
-        (RESTORE, edited, [Replace, Equal]),
+        (MIRROR, NEWER, [ReplaceNewer, Equal]),
+        (RESTORE, NEWER, [Replace, Equal]),
         (GET, FIFO, [Refuse(Obstacle::IsSpecial); 2]),
         (COPY, FIFO, [Replace, Replace]),
     ] {
