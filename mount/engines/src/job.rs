@@ -12,10 +12,12 @@ mod node;
 pub mod plan;
 mod quota;
 mod removal;
+mod spelling;
 mod survey;
 
 pub use node::{Check, Node, Place, Source, mtime_of, only_mtime};
 pub use removal::Removal;
+pub use spelling::ensure_spelled;
 
 use crate::remote::RemoteError;
 use crate::report::{Failures, Reporter};

@@ -261,6 +261,9 @@ impl Place {
             },
         };
         let Err(error) = created else { return created.map(|dir| (dir, true)) };
+        if matches!(self, Place::Local) {
+            super::ensure_spelled(path)?;
+        }
         let existing = self.find(path).await?.filter(|node| node.facts().is_dir()).ok_or(error)?;
         Ok((existing.open().await?, false))
     }

@@ -2,7 +2,7 @@
 
 use super::node::Listing;
 use super::plan::{Action, Facts, Obstacle};
-use super::{Dir, Ends, Extra, Fate, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, Top};
+use super::{Dir, Ends, Extra, Fate, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, Top, spelling};
 use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, files_in_flight, walk};
 use crate::report::Work;
 use anyhow::{Context, Result, anyhow};
@@ -11,8 +11,8 @@ use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Name;
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -334,6 +334,9 @@ impl<'a, S: Selection> Survey<'a, S> {
         if !listing.is_complete && LISTED_PER_SOURCE * names.len() > FIRST_LISTED {
             listing = list(dir, path, LISTED_PER_SOURCE * names.len()).await?;
         }
+        if is_local && !listing.is_complete && spelling::may_clash(names.keys()) {
+            listing = self.job.failures.check(list(dir, path, usize::MAX).await)?.unwrap_or_default();
+        }
         // A local filesystem may ignore case, so its listing can have a target under another name.
         let is_unknown = |name: &OsString| (is_local || !listing.is_complete) && !listing.entries.contains_key(name);
         let unknown = Vec::from_iter(names.iter_mut().filter(|(name, _)| is_unknown(name)));
@@ -348,9 +351,17 @@ impl<'a, S: Selection> Survey<'a, S> {
             }
         }
         drop(found);
-        let respelled = BTreeSet::from_iter(unlisted.values().map(Node::identity));
-        listing.entries.retain(|name, node| names.contains_key(name) || !respelled.contains(&node.identity()));
-        listing.entries.append(&mut unlisted);
+        if !is_local {
+            listing.entries.append(&mut unlisted);
+            return Ok(listing.entries);
+        }
+        let is_source = |name: &OsStr| names.contains_key(name);
+        for spelling::Clash { skipped, kept } in spelling::respell(&mut listing.entries, unlisted, is_source) {
+            // An omitted name only keeps its target.
+            if names.remove(&skipped).is_some_and(|sources| !sources.is_empty()) {
+                self.job.failures.add(spelling::clash(&path.join(skipped), &kept));
+            }
+        }
         Ok(listing.entries)
     }
 }

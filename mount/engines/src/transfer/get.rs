@@ -9,7 +9,7 @@ use super::run::Transfer;
 use super::stream::{Stream, write_entry};
 use super::{ResumeKey, dir_of, is_large, with_path};
 use crate::job::plan::{Attributes, Facts, Kind};
-use crate::job::{Copied, Effect, Node, Place, Settings, Step, only_mtime};
+use crate::job::{Copied, Effect, Node, Place, Settings, Step, ensure_spelled, only_mtime};
 use crate::remote::{Entry, TEMPORARY_PREFIX};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
@@ -86,7 +86,7 @@ impl Transfer<'_> {
 
     async fn replace(&self, step: &Step, Entry { tree, path, attr }: &Entry, progress: &ProgressBar) -> Result<Copied> {
         let (target, allowance) = (&step.path, &self.flow.admit(attr.size).await);
-        if let Some(outdated) = self.check_target(step) {
+        if let Some(outdated) = self.check_target(step)? {
             return Ok(outdated);
         }
         if attr.kind == FileKind::Symlink {
@@ -106,14 +106,20 @@ impl Transfer<'_> {
     }
 
     /// The result of a step whose target has changed since the plan in a way that matters.
-    fn check_target(&self, step: &Step) -> Option<Copied> {
+    fn check_target(&self, step: &Step) -> Result<Option<Copied>> {
         let now = step.path.symlink_metadata().ok().map(|meta| Node::from(meta).facts());
+        if now.is_some() && step.replaced().is_none() {
+            ensure_spelled(&step.path)?;
+        }
         let is_same = |(now, old): (Facts, &Facts)| match self.job.policy.protects(old) {
             true => now.is_unchanged(old),
             false => now.kind == old.kind,
         };
         let is_current = now.zip(step.replaced()).map_or(now.is_none(), is_same);
-        (!is_current).then(|| Copied::Outdated(anyhow!("another program keeps changing {}", shown(&step.path))))
+        if is_current {
+            return Ok(None);
+        }
+        Ok(Some(Copied::Outdated(anyhow!("another program keeps changing {}", shown(&step.path)))))
     }
 
     async fn fetch(&self, step: &Step, download: &Download<'_>, attr: &Attr) -> Result<Copied> {
@@ -175,15 +181,17 @@ impl Transfer<'_> {
         self.copies.add(step.input(), &CopyState::from(&complete.symlink_metadata()?));
         if self.options.no_clobber {
             match rustix::fs::renameat_with(CWD, complete, CWD, &step.path, RenameFlags::NOREPLACE) {
-                Err(Errno::EXIST) => return Ok(Copied::Skipped),
+                Err(Errno::EXIST) => return ensure_spelled(&step.path).map(|()| Copied::Skipped),
                 // NFS lacks the flag, so the check below has to do.
                 Err(Errno::INVAL) => {}
                 renamed => return Ok(renamed.map(|()| Copied::Bytes(attr.size)).map_err(io::Error::from)?),
             }
         }
-        // A long download must not replace an edit that was made meanwhile.
+        // A long download must not replace an edit that was made meanwhile, nor a new file another spelling of its name.
         let is_careful = self.options.update || self.options.keep_newer || self.options.no_clobber;
-        if let Some(outdated) = self.check_target(step).filter(|_| is_careful) {
+        if (is_careful || step.replaced().is_none())
+            && let Some(outdated) = self.check_target(step)?
+        {
             return Ok(outdated);
         }
         fs::rename(complete, &step.path)?;
