@@ -26,6 +26,9 @@ pub(super) struct PutArgs {
     access: Access,
     #[command(flatten)]
     flags: Flags,
+    /// Skip directories that are on another filesystem. Without it, only kfs mounts are skipped.
+    #[arg(short = 'x', long)]
+    one_file_system: bool,
     /// Delete each file once a server has it on disk, unless it has changed or is open for writing. Directories stay.
     /// --min-age then counts from the last write or rename.
     #[arg(long = "move", conflicts_with_all = ["delete", "dereference", "keep_newer"])]
@@ -86,7 +89,7 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
         if may_mistake && !args.flags.copy.dry_run {
             confirm_target(home, sources, (to, &remote[0]), args.flags.copy.yes).await?;
         }
-        upload(home, uploaders, &args.flags, sources, &remote[0], args.moves.then_some(args), config.as_ref()).await
+        upload(home, uploaders, &args.flags, sources, &remote[0], Some(args), config.as_ref()).await
     })
 }
 
@@ -120,20 +123,23 @@ fn is_same_path(one: &Path, other: &Path) -> bool {
     absolute(one).ok() == absolute(other).ok()
 }
 
-/// `moving` has the flags of `--move`.
+/// `put` has the flags that the shell's upload lacks.
 pub(super) async fn upload(
     home: &Remote,
     uploaders: &Uploaders,
     flags: &Flags,
     sources: &[OsString],
     to: &OsStr,
-    moving: Option<&PutArgs>,
+    put: Option<&PutArgs>,
     config: Option<&Config>,
 ) -> Result<()> {
+    let moving = put.filter(|args| args.moves);
+    let one_file_system = put.is_some_and(|args| args.one_file_system);
     let move_after = moving.map(|args| args.flags.copy.filter.min_age.unwrap_or_default());
     let allow_nfs_export = moving.is_some_and(|args| args.allow_nfs_export);
     let work = async |options: Options<'_>, terminal: &Terminal| {
-        transfer::put(home, uploaders, sources, to, Options { move_after, allow_nfs_export, ..options }, terminal).await
+        let options = Options { move_after, allow_nfs_export, one_file_system, ..options };
+        transfer::put(home, uploaders, sources, to, options, terminal).await
     };
     flags.run(if moving.is_some() { Transfer::Move } else { Transfer::Upload }, config, work).await
 }

@@ -26,6 +26,7 @@ mod stream;
 mod target;
 mod tops;
 mod unfinished;
+pub mod unnamed;
 pub mod upload;
 
 pub use file_list::FileList;
@@ -67,6 +68,8 @@ pub struct Options<'a> {
     pub target: TargetMode,
     /// Copy what symlinks lead to.
     pub dereference: bool,
+    /// Skip the local directories that are on another filesystem than their parents.
+    pub one_file_system: bool,
     /// Delete what the source's directories lack from their targets.
     pub delete: bool,
     /// Delete nothing if more files than this would go.

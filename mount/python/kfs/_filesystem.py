@@ -24,6 +24,7 @@ from ._bulk import Failures, run_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
 from ._local import copy_mode, replacing
+from ._local_walk import LocalSources
 from ._reader import Reader, read_ranges
 from ._records import At, Info, Version, decode_info, decode_time, decode_version, encode_path, normalize_path
 from ._sources import Listing, Pair, directories, expand, outermost, pair, special_file
@@ -404,7 +405,7 @@ class KfsFileSystem(AbstractFileSystem):
                 )
 
         lpath, rpath = _as_text(lpath), _as_text(rpath)
-        pairs = pair(LocalFileSystem(), lpath, self, rpath, recursive, maxdepth)
+        pairs = pair(LocalSources(self._login), lpath, self, rpath, recursive, maxdepth)
         parents = {os.path.dirname(source) for source, _ in pairs}
         is_plain = self._is_plain("put_file", kwargs) and self._publishes_at_once()
         transfer = Transfer(self._login, None, "put", check, upload, is_plain, callback)

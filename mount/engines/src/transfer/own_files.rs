@@ -44,6 +44,8 @@ pub struct Exclusions {
     paths: BTreeMap<PathBuf, Kind>,
     identities: Vec<Identity>,
     contents: Vec<Content>,
+    /// The top is one of kfs's own directories, so the user has named its secrets.
+    is_named: bool,
     /// The file last seen at each of `paths`, because a save gives it a new identity.
     latest: Mutex<BTreeMap<PathBuf, Identity>>,
 }
@@ -76,7 +78,7 @@ impl OwnFiles {
             }
             for path in spellings(file) {
                 if tops.iter().any(|top| top.starts_with(&path)) {
-                    return Exclusions::default();
+                    return Exclusions { is_named: true, ..Exclusions::default() };
                 }
                 let relative = path.ancestors().skip(1).find(is_top).and_then(|top| path.strip_prefix(top).ok());
                 found.paths.extend(relative.map(|path| (path.to_owned(), *kind)));
@@ -123,6 +125,11 @@ impl Exclusions {
         meta.is_file()
             && self.contents.iter().any(|content| content.bytes == meta.len())
             && Content::at(&local()).is_some_and(|content| self.contents.contains(&content))
+    }
+
+    /// Whether this local entry is a secret that kfs has issued, for whatever machine.
+    pub fn has_issued_secret(&self, path: &Path, meta: &Metadata) -> bool {
+        !self.is_named && is_issued_secret(path, meta)
     }
 
     /// Notes the local entry at `path`, so that a secret stays excluded if it is saved and then moved.
@@ -177,6 +184,12 @@ pub fn is_saved_credential(path: &Path) -> bool {
         && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
         // A shorter path means that the user has named the directory of logins, which is then copied.
         && path.iter().count() > 2
+}
+
+pub(super) fn is_issued_secret(path: &Path, meta: &Metadata) -> bool {
+    meta.is_file()
+        && (1..=MAX_SECRET_BYTES).contains(&meta.len())
+        && super::sources::open_file(path).is_ok_and(has_secret_format)
 }
 
 /// Whether the content begins like an invitation, a recovery key, a cluster key or a credential.

@@ -9,6 +9,7 @@ use super::sources::{Named, Scope};
 use super::stream::Stream;
 use super::tops::Located;
 use super::unfinished::Unfinished;
+use super::unnamed::KfsMounts;
 use super::{Options, STANDARD, TargetMode, Uploaders};
 use crate::job::plan::{Action, Attributes};
 use crate::job::{Carrier, Copied, Job, Node, Place, Step};
@@ -47,6 +48,7 @@ pub struct Transfer<'a> {
     pub(super) flow: Flow,
     pub(super) index: Index,
     pub(super) copies: Copies,
+    pub(super) mounts: KfsMounts,
     pub(super) mover: Option<Mover>,
     /// By [`crate::job::Source::origin`].
     pub(super) scopes: Vec<Scope>,
@@ -129,6 +131,7 @@ impl<'a> Transfer<'a> {
             flow: Flow::new(options.bwlimit),
             index: options.index.cloned().unwrap_or_else(Index::of_user),
             copies: Copies::of_user(),
+            mounts: KfsMounts::default(),
             mover: None,
             scopes: Vec::new(),
             nested: RefCell::default(),

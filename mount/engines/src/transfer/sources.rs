@@ -10,6 +10,7 @@ use super::own_files::{self, Exclusions, STATE_DIR};
 use super::put::{source as outbox, unreadable};
 use super::run::{Direction, Transfer};
 use super::stream::{Stream, followed};
+use super::unnamed::mount_notice;
 use super::{STANDARD, dir_of};
 use crate::job::plan::{Facts, Kind};
 use crate::job::{Extra, Fate, Node, Selection, Source};
@@ -42,8 +43,11 @@ pub(super) type Named = Vec<(OsString, Option<Source>)>;
 impl Scope {
     fn is_own(&self, source: &Path, local: &Path, node: &Node) -> bool {
         let Some(own) = &self.own else { return false };
-        own.has_path(self.below(source))
-            || matches!(node, Node::Local(meta) if own.has_file(meta) || own.has_copy(meta, || local.to_owned()))
+        if own.has_path(self.below(source)) {
+            return true;
+        }
+        let Node::Local(meta) = node else { return false };
+        own.has_file(meta) || own.has_copy(meta, || local.to_owned()) || own.has_issued_secret(local, meta)
     }
 
     fn below<'p>(&self, source: &'p Path) -> &'p Path {
@@ -141,12 +145,18 @@ impl Transfer<'_> {
             anyhow::Ok(entries.collect::<Result<Vec<_>, _>>()?)
         };
         let select = |child: DirEntry| {
-            Ok((child.file_name(), self.job.failures.check(self.local_child(dir, &child, target))?.flatten()))
+            Ok((child.file_name(), self.job.failures.check(self.local_child(dir, meta, &child, target))?.flatten()))
         };
         list().with_context(|| unreadable(&dir.path))?.into_iter().map(select).collect()
     }
 
-    fn local_child(&self, dir: &Source, child: &DirEntry, target: &Path) -> Result<Option<Source>> {
+    fn local_child(
+        &self,
+        dir: &Source,
+        dir_meta: &Metadata,
+        child: &DirEntry,
+        target: &Path,
+    ) -> Result<Option<Source>> {
         let (options, scope, moves) = (self.options, &self.scopes[dir.origin], self.mover.is_some());
         let name = child.file_name();
         let path = dir.path.join(&name);
@@ -160,6 +170,9 @@ impl Transfer<'_> {
             self.job.reporter.notice(format!("skipped {}: an incomplete transfer", shown(&path)));
             return Ok(None);
         }
+        if self.mounts.has_mountpoint(&path) {
+            return self.skip_mount(&path);
+        }
         let meta = match if follows { fs::metadata(&path) } else { child.metadata() } {
             // Programs rename files in an outbox at any time.
             Err(error) if error.kind() == ErrorKind::NotFound && moves => return Ok(None),
@@ -168,6 +181,12 @@ impl Transfer<'_> {
             }
             meta => meta.with_context(|| unreadable(&path))?,
         };
+        if options.one_file_system && meta.is_dir() && meta.dev() != dir_meta.dev() {
+            return Ok(None);
+        }
+        if self.mounts.are_entered(dir_meta, &meta) {
+            return self.skip_mount(&path);
+        }
         if follows && options.own_files.is_some_and(|files| files.are_behind(&path)) {
             self.job.reporter.notice(own_files::notice(&path));
             return Ok(None);
@@ -176,6 +195,13 @@ impl Transfer<'_> {
         Name::new(name.as_bytes()).with_context(|| shown(&path))?;
         let is_taken = self.mover.as_ref().map_or(Ok(true), |mover| mover.accepts(&source, &target.join(&name)))?;
         Ok(is_taken.then_some(source))
+    }
+
+    fn skip_mount(&self, path: &Path) -> Result<Option<Source>> {
+        if !self.options.one_file_system {
+            self.job.reporter.notice(mount_notice(path));
+        }
+        Ok(None)
     }
 
     async fn list_remote(&self, dir: &Source, entry: &Entry) -> Result<Named> {

@@ -6,6 +6,7 @@ use crate::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
 use kfs_engines::history::author;
 use kfs_engines::transfer::Direction;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
+use kfs_engines::transfer::unnamed::KfsMounts;
 use kfs_sys::socket::Channel;
 use proto::message::ChangeKind;
 use serde::Deserialize;
@@ -40,6 +41,10 @@ enum Request {
     LocalMode {
         path: RemotePath,
         mode: u32,
+    },
+    /// For each of these entries of a local directory, the notice if a walk skips it.
+    Skipped {
+        paths: Vec<RemotePath>,
     },
     /// Gives the local file that follows the request the owner and permissions of the one at this local path.
     Inherit {
@@ -169,6 +174,10 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             return Ok(Value::from_iter(entry.map(|it| describe(&Path::new("/").join(it.name), &it.metadata))));
         }
         (Request::LocalMode { path, mode }, _) => return Ok(local_mode(&path.0, mode)?.into()),
+        (Request::Skipped { paths }, _) => {
+            let mounts = KfsMounts::default();
+            return Ok(Value::from_iter(paths.iter().map(|path| mounts.reason_to_skip(&path.0))));
+        }
         (Request::Inherit { path }, _) => {
             let file = receive_descriptor(channel)
                 .and_then(|passed| passed.ok_or(rustix::io::Errno::MFILE))
