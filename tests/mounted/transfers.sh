@@ -120,6 +120,7 @@ test_recipe() {
     noise 600K | tee large >outbox/sub/large
     ln outbox/a outbox/alias
     touch -d yesterday outbox/a
+    touch outbox/open
     deliver 1h
     same "$(fetch /inbox)" ''
     fails 'outbox/open: it is open for writing' deliver 0s 3>>outbox/open
@@ -129,6 +130,7 @@ test_recipe() {
     echo first >outbox/a
     echo other >outbox/b
     cp large outbox/sub
+    touch -d yesterday outbox/{a,sub/large}
     fails '/inbox/b exists and differs' deliver 0s
     same "$(names outbox) $(k get /inbox/b -)" '.partial b first'
     k put --move outbox/b /inbox
@@ -155,7 +157,7 @@ test_unsafe_moves() {
     fusermount3 -u "$MOUNT"
 
     for file in appended replaced tampered; do noise 1100K >one/$file; done
-    touch one/quick
+    touch -d yesterday one/quick
     start put -r --move --bwlimit 400K one /
     soon test ! -e one/quick
     echo more >>one/appended

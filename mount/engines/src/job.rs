@@ -144,6 +144,11 @@ pub trait Carrier {
     /// Updates a directory, or a file that has its source's content.
     async fn adjust(&self, step: &Step, attributes: Attributes) -> Result<()>;
 
+    /// A file is copied only after those of earlier rounds have ended.
+    fn round(&self, _step: &Step) -> usize {
+        0
+    }
+
     /// Words the failure of an entry for this kind of job.
     fn explain(&self, error: Error) -> Error {
         error

@@ -264,15 +264,23 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
         for level in plan::top_down(dirs) {
             run.each(ready(level), in_flight, |step| self.prepare_dir(step)).await?;
         }
-        let (equal, files): (Vec<_>, Vec<_>) = ready(files).into_iter().partition(|it| it.action == Action::Equal);
-        run.each(equal, in_flight, |step| self.adjust(step, run.job.attributes(step))).await?;
+        for files in plan::batches(ready(files), |step| self.carrier.round(step)) {
+            self.write_files(files).await?;
+        }
+        Ok(waiting)
+    }
+
+    async fn write_files(&self, files: Vec<&Step>) -> Result<()> {
+        let run = self.run;
+        let (equal, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|it| it.action == Action::Equal);
+        run.each(equal, files_in_flight(), |step| self.adjust(step, run.job.attributes(step))).await?;
         let asks = |step: &&Step| step.action == Action::ReplaceNewer && !run.job.settings.dry_run;
         let (newer, files): (Vec<_>, Vec<_>) = files.into_iter().partition(asks);
         self.copy_all(files).await?;
         if !newer.is_empty() && run.may_replace_newer(&newer).await {
             self.copy_all(newer).await?;
         }
-        Ok(waiting)
+        Ok(())
     }
 
     async fn prepare_dir(&self, step: &Step) -> Result<()> {

@@ -275,7 +275,8 @@ pub fn thriftily<T>(mut steps: Vec<&Step<T>>) -> Vec<Vec<&Step<T>>> {
     batches(steps, grows)
 }
 
-fn batches<T, K: Ord>(steps: Vec<&Step<T>>, key: impl Fn(&Step<T>) -> K) -> Vec<Vec<&Step<T>>> {
+/// The steps with each key, in the order of the keys.
+pub fn batches<T, K: Ord>(steps: Vec<&Step<T>>, key: impl Fn(&Step<T>) -> K) -> Vec<Vec<&Step<T>>> {
     let mut batches = std::collections::BTreeMap::<K, Vec<_>>::new();
     steps.into_iter().for_each(|step| batches.entry(key(step)).or_default().push(step));
     batches.into_values().collect()

@@ -4,6 +4,7 @@ mod blocks;
 mod durability;
 mod exports;
 mod moving;
+mod order;
 pub(super) mod source;
 
 pub(super) use moving::Mover;

@@ -210,6 +210,7 @@ impl<'a> Transfer<'a> {
             }
             self.find_projects(steps).await?;
         }
+        self.mover.iter().for_each(|mover| mover.begin(steps));
         self.job.run(steps, self, self).await?;
         self.mover.iter().for_each(|mover| mover.finish(&self.job, steps));
         Ok(())
@@ -246,6 +247,10 @@ impl Carrier for Transfer<'_> {
         let target = step.own_dir().cloned().or(step.ends.target.as_ref().map(Node::place));
         let target = target.expect("only an existing target is adjusted");
         target.set(&step.path, step.attribute_guards()?, attributes, self.job.reporter).await
+    }
+
+    fn round(&self, step: &Step) -> usize {
+        self.mover.as_ref().map_or(0, |mover| mover.round(step))
     }
 
     fn explain(&self, error: Error) -> Error {

@@ -145,7 +145,11 @@ impl Transfer<'_> {
             anyhow::Ok(entries.collect::<Result<Vec<_>, _>>()?)
         };
         let select = |child: DirEntry| {
-            Ok((child.file_name(), self.job.failures.check(self.local_child(dir, meta, &child, target))?.flatten()))
+            let source = self.job.failures.check(self.local_child(dir, meta, &child, target))?;
+            if let (None, Some(mover)) = (&source, &self.mover) {
+                mover.note_unlisted(target.join(child.file_name()));
+            }
+            Ok((child.file_name(), source.flatten()))
         };
         list().with_context(|| unreadable(&dir.path))?.into_iter().map(select).collect()
     }

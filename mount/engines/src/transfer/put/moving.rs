@@ -6,6 +6,7 @@
 use super::blocks::Blocks;
 use super::durability::Durability;
 use super::exports::Exports;
+use super::order::Order;
 use super::source::{self, Source};
 use super::{changed, expected, key_of};
 use crate::job::plan::Action;
@@ -15,7 +16,7 @@ use crate::transfer::download::Download;
 use crate::transfer::run::Transfer;
 use crate::transfer::upload::{LocalSource, Overwrite, Target};
 use crate::transfer::{STANDARD, age_of, dir_of, with_path};
-use anyhow::{Context, Error, Result, anyhow, ensure};
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::chunk::ChunkName;
@@ -37,6 +38,7 @@ pub struct Mover {
     /// The source of each target.
     claims: RefCell<BTreeMap<PathBuf, PathBuf>>,
     young: Cell<usize>,
+    order: RefCell<Order>,
     durability: RefCell<BTreeMap<NamespaceId, Rc<OnceCell<Durability>>>>,
 }
 
@@ -51,7 +53,14 @@ impl Mover {
         for dir in BTreeSet::from_iter(files.into_iter().map(dir_of).filter(|_| !transfer.options.dry_run)) {
             source::recover(dir, transfer.job.reporter);
         }
-        Ok(Mover { min_age, exports, claims: RefCell::default(), young: Cell::new(0), durability: RefCell::default() })
+        Ok(Mover {
+            min_age,
+            exports,
+            claims: RefCell::default(),
+            young: Cell::new(0),
+            order: RefCell::default(),
+            durability: RefCell::default(),
+        })
     }
 
     /// Whether to move this entry to `target`.
@@ -76,6 +85,19 @@ impl Mover {
         Ok(true)
     }
 
+    /// An entry of a source could not be listed, and so does not reach `target`.
+    pub(crate) fn note_unlisted(&self, target: PathBuf) {
+        self.order.borrow_mut().note_unlisted(target);
+    }
+
+    pub(crate) fn begin(&self, steps: &[Step]) {
+        self.order.borrow_mut().plan(steps);
+    }
+
+    pub(crate) fn round(&self, step: &Step) -> usize {
+        self.order.borrow().round(&step.path)
+    }
+
     /// A dry run also names the sources that would go.
     pub(crate) fn finish(&self, job: &Job<'_>, steps: &[Step]) {
         if let Some(on_change) = job.settings.on_change.filter(|_| job.settings.dry_run) {
@@ -94,21 +116,28 @@ impl Mover {
     pub(crate) fn explain(error: Error) -> Error {
         match error.downcast_ref() {
             Some(RemoteError::Refused { refusal: Refusal::Exists, path }) => {
-                anyhow!("{path} exists and differs; remove it, or omit -n")
+                anyhow!("{path} exists and differs, and may be an earlier part of its source; rename one to keep both")
             }
             _ => error,
         }
     }
 
     pub(crate) async fn move_file(&self, put: &Transfer<'_>, step: &Step, progress: &ProgressBar) -> Result<Copied> {
-        let (result, source) = (self.upload_and_delete(put, step, progress).await, &step.input().path);
+        let source = &step.input().path;
+        if let Some(blocker) = self.order.borrow().blocker(&step.path) {
+            bail!("{}: the newest file goes last, and {} has not arrived", unmovable(source), shown(blocker));
+        }
+        let result = self.upload_and_delete(put, step, progress).await;
+        // An overlapping run may have delivered the file.
+        let is_gone = source.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        if is_gone || matches!(result, Ok(Copied::Bytes(_))) {
+            self.order.borrow_mut().note_arrived(&step.path);
+        }
         let Err(error) = result else { return result };
         let error = with_path(step.path.as_os_str(), error);
         let reason = match error.downcast_ref() {
             _ if is_connection_failure(&error) => return Err(error),
-            _ if source.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => {
-                anyhow!("another program has moved or deleted it")
-            }
+            _ if is_gone => anyhow!("another program has moved or deleted it"),
             Some(RemoteError::Refused { refusal: Refusal::Exists | Refusal::Conflict, .. }) => changed(&step.path),
             _ => error,
         };
