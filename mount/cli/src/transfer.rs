@@ -29,10 +29,13 @@ pub(super) struct PutArgs {
     /// Skip directories that are on another filesystem. Without it, only kfs mounts are skipped.
     #[arg(short = 'x', long)]
     one_file_system: bool,
-    /// Delete each file once a server has it on disk, unless it has changed or is open for writing. Directories stay.
+    /// Delete each file once a server has it on disk, unless it has changed or is open for writing.
     /// --min-age then counts from the last write or rename.
     #[arg(long = "move", conflicts_with_all = ["delete", "dereference", "keep_newer"])]
     moves: bool,
+    /// Afterwards, delete the empty directories below the sources, unless they were younger than --min-age.
+    #[arg(long, requires = "moves", alias = "delete-empty-src-dirs")]
+    delete_empty_dirs: bool,
     /// Also move files from a directory that this machine exports by NFS. kfs cannot see writers there, so they must
     /// write under an excluded name and then rename.
     #[arg(long, requires = "moves")]
@@ -137,8 +140,9 @@ pub(super) async fn upload(
     let one_file_system = put.is_some_and(|args| args.one_file_system);
     let move_after = moving.map(|args| args.flags.copy.filter.min_age.unwrap_or_default());
     let allow_nfs_export = moving.is_some_and(|args| args.allow_nfs_export);
+    let delete_empty_dirs = moving.is_some_and(|args| args.delete_empty_dirs);
     let work = async |options: Options<'_>, terminal: &Terminal| {
-        let options = Options { move_after, allow_nfs_export, one_file_system, ..options };
+        let options = Options { move_after, allow_nfs_export, delete_empty_dirs, one_file_system, ..options };
         transfer::put(home, uploaders, sources, to, options, terminal).await
     };
     flags.run(if moving.is_some() { Transfer::Move } else { Transfer::Upload }, config, work).await

@@ -82,6 +82,8 @@ pub struct Options<'a> {
     pub on_change: Option<&'a dyn Fn(Change<'_>)>,
     /// Upload only files of at least this age, and delete them.
     pub move_after: Option<Duration>,
+    /// After a move, delete the empty directories below the sources.
+    pub delete_empty_dirs: bool,
     /// Also move files that NFS clients of this machine can write.
     pub allow_nfs_export: bool,
     pub totals: Option<&'a Totals>,

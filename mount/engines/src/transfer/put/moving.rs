@@ -23,8 +23,9 @@ use proto::chunk::ChunkName;
 use proto::message::Refusal;
 use proto::{Ino, NamespaceId};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::{OsStr, OsString};
+use std::fs;
 use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -39,6 +40,8 @@ pub struct Mover {
     claims: RefCell<BTreeMap<PathBuf, PathBuf>>,
     young: Cell<usize>,
     order: RefCell<Order>,
+    /// The directories to delete at the end, if they are empty then. `None` if directories stay.
+    dirs: Option<RefCell<BTreeSet<PathBuf>>>,
     durability: RefCell<BTreeMap<NamespaceId, Rc<OnceCell<Durability>>>>,
 }
 
@@ -59,6 +62,7 @@ impl Mover {
             claims: RefCell::default(),
             young: Cell::new(0),
             order: RefCell::default(),
+            dirs: transfer.options.delete_empty_dirs.then(RefCell::default),
             durability: RefCell::default(),
         })
     }
@@ -71,6 +75,12 @@ impl Mover {
     ) -> Result<bool> {
         let Node::Local(meta) = node else { return Ok(false) };
         if meta.is_dir() {
+            if let Some(dirs) = &self.dirs
+                && !is_named
+                && age_of(meta) >= self.min_age
+            {
+                dirs.borrow_mut().insert(path.clone());
+            }
             // Emptied directories stay in an outbox, and must not come back once a consumer has removed them.
             return Ok(*is_named || !source::has_only_directories(path));
         }
@@ -105,6 +115,21 @@ impl Mover {
                 steps.iter().filter(|step| !step.has_dir_source() && (step.writes() || step.action == Action::Equal))
             {
                 on_change(Change { effect: Effect::Delete, path: &step.input().path, is_dir: false });
+            }
+        }
+        if let Some(dirs) = &self.dirs
+            && !job.settings.dry_run
+        {
+            let walked =
+                HashSet::<&Path>::from_iter(steps.iter().filter_map(|step| Some(&*step.ends.source.as_ref()?.path)));
+            for dir in dirs.borrow().iter().rev() {
+                let deleted =
+                    if walked.contains(&**dir) { fs::remove_dir(dir) } else { source::remove_empty_tree(dir) };
+                if let Err(error) = deleted
+                    && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
+                {
+                    job.failures.add(Error::new(error).context(format!("cannot delete {}", shown(dir))));
+                }
             }
         }
         if let count @ 1.. = self.young.get() {
