@@ -27,8 +27,9 @@ impl FileList {
         let ends: &[u8] = if ends_with_nul { b"\0" } else { b"\r\n" };
         let (mut listed, mut unseen) = (BTreeSet::new(), BTreeSet::new());
         for line in text.split(|byte| ends.contains(byte)).filter(|line| !line.is_empty()) {
-            // A comment of rsync and rclone, unless a file has that name.
-            let may_be_comment = !ends_with_nul && matches!(line[0], b'#' | b';');
+            // A blank line or a comment of rsync and rclone, unless a file has that name.
+            let is_blank = line.iter().all(u8::is_ascii_whitespace);
+            let may_be_comment = !ends_with_nul && (is_blank || matches!(line[0], b'#' | b';'));
             let line = Path::new(OsStr::from_bytes(line));
             if line.components().any(|part| part == Component::ParentDir) {
                 ensure!(may_be_comment, "{} contains `..`", shown(line));
@@ -80,7 +81,7 @@ mod tests {
             list.visit("d".as_ref(), true, true);
             assert_eq!(Vec::from_iter(list.take_unseen()), [Path::new("gone")]);
         }
-        let list = FileList::parse(b"# see /../docs\n; old\n#draft#", false, false).unwrap();
+        let list = FileList::parse(b"# see /../docs\n; old\n  \t\r\n#draft#", false, false).unwrap();
         assert!(list.visit("#draft#".as_ref(), false, false) && list.take_unseen().is_empty());
         for (list, name) in
             [(&b"\xff\xfea\0\r\0\n\0"[..], &b"a"[..]), (b"a\xe4\n", b"a\xe4"), (b"\xef\xbb\xbfa\nb\xe4\n", b"a")]
