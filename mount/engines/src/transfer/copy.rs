@@ -1,10 +1,10 @@
-//! What only `kfs cp` does. A copy that would overwrite one of its own sources is refused before any file changes.
+//! What only `kfs cp` does. A copy that would overwrite a source is refused before any file changes, and the others run.
 
 use super::run::{Direction, Transfer};
 use crate::job::plan::Action;
 use crate::job::{Copied, Node, Place, Step};
 use crate::remote::git_marker::{self, GIT_MARKER};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
@@ -15,6 +15,9 @@ use std::path::{Path, PathBuf};
 
 /// The named sources that hold a git project and no marker, by their targets.
 pub(super) type Projects = BTreeMap<PathBuf, OsString>;
+
+/// By inode, because several paths lead into a share.
+type Sources = BTreeMap<Ino, OsString>;
 
 impl Transfer<'_> {
     pub(super) async fn copy_file(&self, step: &Step, progress: &ProgressBar) -> Result<Copied> {
@@ -44,31 +47,46 @@ impl Transfer<'_> {
             }
         }
 
-        // Compare inodes, because several paths lead into a share.
-        let copies = || steps.iter().filter(|step| step.writes() || step.action == Action::Merge);
+        self.drop_overlapping(steps);
+
+        let copies = || steps.iter().filter(|step| is_copy(step));
         let entries = || copies().filter_map(|step| step.input().node.entry());
-        let live = entries().filter(|source| !source.tree.is_past());
-        let sources = BTreeMap::from_iter(live.map(|source| (source.attr.ino, &source.path)));
         let named = || copies().filter(|step| step.input().is_named);
         let mut parents = named().filter_map(|step| inode(step.dir().or(step.own_dir())?));
         // An old version of a parent can hold a folder that is a share now.
         let may_be_private = self.is_before_sharing
             || !parents.all(is_shared) && entries().any(|source| source.tree.is_past() && !is_shared(source.attr.ino));
-        let changed = named().filter(|step| step.writes()).filter_map(|step| inode(step.dir()?));
-        for target in changed.chain(copies().filter_map(|step| ino(step.ends.target.as_ref()?))) {
-            if let Some(source) = sources.get(&target) {
-                bail!(
-                    "cannot copy a source onto or into itself: {} is on both sides; choose another target",
-                    shown(source)
-                );
-            }
-            ensure!(
-                !(may_be_private && is_shared(target)),
-                "that version is from before the folder was shared, so a copy could publish private files; choose a \
-                 target outside all shares, or use `kfs restore`"
-            );
-        }
+        ensure!(
+            !(may_be_private && targets(steps).any(is_shared)),
+            "that version is from before the folder was shared, so a copy could publish private files; choose a \
+             target outside all shares, or use `kfs restore`"
+        );
         Ok(())
+    }
+
+    /// Fails for each named target whose copy would change a source, and leaves it out of the plan.
+    fn drop_overlapping(&self, steps: &mut [Step]) {
+        let mut trees = trees(steps);
+        // A source that is dropped for its own target is in no other's way.
+        for tree in &mut trees {
+            self.drop_if_changing(tree, &live_sources(tree));
+        }
+        let sources = trees.iter().flat_map(|tree| live_sources(tree)).collect();
+        for tree in &mut trees {
+            self.drop_if_changing(tree, &sources);
+        }
+    }
+
+    fn drop_if_changing(&self, tree: &mut [Step], sources: &Sources) {
+        let Some(source) = targets(tree).find_map(|target| sources.get(&target)) else { return };
+        self.job.failures.add(anyhow!(
+            "cannot copy a source onto or into itself: {} is on both sides; choose another target",
+            shown(&**source)
+        ));
+        for step in tree {
+            step.action = Action::Spare;
+            step.source = None;
+        }
     }
 
     /// Makes `kfs sync --gitignore` follow a project into a share. The next run of a mirror would delete the marker.
@@ -98,6 +116,32 @@ impl Transfer<'_> {
         }
         Ok(())
     }
+}
+
+/// Splits a plan into the steps of each outermost target.
+fn trees(mut steps: &mut [Step]) -> Vec<&mut [Step]> {
+    let mut trees = Vec::new();
+    while let Some(top) = steps.first() {
+        let count = steps.iter().take_while(|step| step.path.starts_with(&top.path)).count();
+        trees.extend(steps.split_off_mut(..count));
+    }
+    trees
+}
+
+fn is_copy(step: &Step) -> bool {
+    step.writes() || step.action == Action::Merge
+}
+
+fn live_sources(steps: &[Step]) -> Sources {
+    let entries = steps.iter().filter(|step| is_copy(step)).filter_map(|step| step.input().node.entry());
+    entries.filter(|source| !source.tree.is_past()).map(|source| (source.attr.ino, source.path.clone())).collect()
+}
+
+/// The existing inodes that the steps change.
+fn targets(steps: &[Step]) -> impl Iterator<Item = Ino> {
+    let copies = || steps.iter().filter(|step| is_copy(step));
+    let parents = copies().filter(|step| step.input().is_named && step.writes()).filter_map(|step| inode(step.dir()?));
+    parents.chain(copies().filter_map(|step| Some(step.ends.target.as_ref()?.entry()?.attr.ino)))
 }
 
 fn inode(place: &Place) -> Option<Ino> {
