@@ -84,6 +84,8 @@ pub enum Extension {
     Folder(crate::NamespaceId),
     /// Modifier, from machine version 8: a create or rename yields a complete, closed file, which can replace another.
     Publish(Box<super::Publish>),
+    /// Modifier, from machine version 9: a small extended attribute may exceed the quota, as far as those of mounts may.
+    Overdraft,
 }
 
 impl Extension {

@@ -54,6 +54,7 @@ pub enum Modifier {
     Folder(proto::NamespaceId),
     NoRecall,
     Open,
+    Overdraft,
     Path(Box<PathLookup>),
     Publish(Box<Publish>),
     RelocateCopy(CopyPass),
@@ -309,6 +310,7 @@ impl Command {
             Extension::Folder(share) => Modifier::Folder(share),
             Extension::NoRecall => Modifier::NoRecall,
             Extension::Open => Modifier::Open,
+            Extension::Overdraft => Modifier::Overdraft,
             Extension::Publish(publish) => Modifier::Publish(publish),
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
             Extension::Relocate(Relocate::CopyFile { pass, content, atime }) => {
@@ -377,6 +379,7 @@ impl Modifier {
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
                 matches!(op, Op::Upload(_) | Op::Delete(_))
             }
+            Modifier::Overdraft => matches!(op, Op::Upload(Upload::SetXattr { .. })),
             Modifier::Path(_) => *op == Extension::CARRIER,
             Modifier::Publish(publish) => match publish.content {
                 NewContent::Temporary { .. } => {
@@ -399,6 +402,7 @@ impl Modifier {
             Modifier::Folder(share) => Extension::Folder(share),
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
+            Modifier::Overdraft => Extension::Overdraft,
             Modifier::Path(path) => Extension::Path(path),
             Modifier::Publish(publish) => Extension::Publish(publish),
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),

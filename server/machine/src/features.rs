@@ -121,6 +121,8 @@ pub enum Feature {
     Turns,
     /// A change can say what its job assumed.
     Assumptions,
+    /// A command can ask to store an extended attribute beyond the quota.
+    Overdrafts,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -162,7 +164,7 @@ impl Feature {
             | Self::PrivateHomes
             | Self::EqualAllowances => 8,
             Self::Publishing | Self::Layouts | Self::EagerSessions | Self::Turns => 8,
-            Self::Assumptions => 9,
+            Self::Assumptions | Self::Overdrafts => 9,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareHandover::MACHINE_VERSION,
@@ -212,6 +214,7 @@ fn first_version_with(extension: &Extension) -> u32 {
         Extension::Reserved => Feature::ReservedClones.since(),
         Extension::Folder(_) => Feature::Folders.since(),
         Extension::Publish(_) => Feature::Publishing.since(),
+        Extension::Overdraft => Feature::Overdrafts.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),

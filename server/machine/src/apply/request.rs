@@ -1,7 +1,7 @@
 //! Takes a client's request from its frame to its reply, and resumes the requests that had to wait.
 
 use crate::Machine;
-use crate::command::{ClientRequest, Command, DecodedChange, DecodedRequest, respond};
+use crate::command::{ClientRequest, Command, DecodedChange, DecodedRequest, Modifier, respond};
 use crate::effect::{Stop, Urgency};
 use crate::features::Feature;
 use crate::limits::limits;
@@ -189,6 +189,7 @@ impl Machine {
         txn.ctx.member_home = self.clients.sessions.member_home(id);
         txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
         txn.ctx.may_have_completed = request.local || request.seen.is_some();
+        txn.ctx.may_overdraw = request.modifier() == Some(&Modifier::Overdraft);
         txn.ctx.lineage = self.clients.uploads.referenceable_sessions(txn.ctx.now, id, &session.lineage);
         txn.ctx.payload = request.payload.clone();
         txn.ctx.request_at = request.request_at;

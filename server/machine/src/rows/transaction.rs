@@ -44,6 +44,8 @@ pub struct RequestContext {
     pub is_restoring: bool,
     /// The change is delegated or replayed, so its program may have been told that it succeeded.
     pub may_have_completed: bool,
+    /// The request's extended attribute may exceed the quota.
+    pub may_overdraw: bool,
     pub namespace: NamespaceId,
     /// The session and its predecessors, whose uploads the request may reference.
     pub lineage: Vec<SessionId>,

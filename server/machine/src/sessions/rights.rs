@@ -243,6 +243,7 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         | Modifier::Checked(_)
         | Modifier::Content(_)
         | Modifier::Continue { .. }
+        | Modifier::Overdraft
         | Modifier::Publish(_)
         | Modifier::Reserved
         | Modifier::Restore { .. }

@@ -44,7 +44,9 @@ pub fn check_metadata_space(txn: &mut Transaction, request: &ClientRequest) -> R
     match request.op() {
         // Clients register folders before they can delete anything.
         _ if matches!(request.modifier(), Some(Modifier::Folder(_))) => Ok(()),
-        Some(op) if request.modifier().is_none() && op.adds_unreserved_metadata() => Err(Refusal::NoSpace),
+        Some(op) if matches!(request.modifier(), None | Some(Modifier::Overdraft)) && op.adds_unreserved_metadata() => {
+            Err(Refusal::NoSpace)
+        }
         // A truncation is a deletion, and a mount reports `O_TRUNC` as done before the reply.
         Some(Op::Upload(Upload::Setattr { change, .. })) if change.size.is_some() => Ok(()),
         Some(Op::Upload(Upload::Setattr { .. } | Upload::Rename { .. })) if is_exhausted(txn) => Err(Refusal::NoSpace),

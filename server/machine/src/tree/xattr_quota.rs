@@ -50,7 +50,7 @@ pub(super) fn admit(txn: &mut Transaction, bytes: u64) -> Result<(), Refusal> {
     if bytes == 0 || !txn.ctx.has(Feature::XattrQuota) || bytes <= overshoot::unreserved_limit(txn, Resource::Bytes) {
         return Ok(());
     }
-    if !txn.ctx.may_have_completed {
+    if !txn.ctx.may_have_completed && !txn.ctx.may_overdraw {
         return if bytes <= space::free_quota(txn, Resource::Bytes) { Ok(()) } else { Err(Refusal::QuotaExceeded) };
     }
     // The request does not say whether it has a reservation, so reservations are neither counted nor spent.

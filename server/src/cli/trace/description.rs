@@ -103,6 +103,7 @@ impl Description {
             Extension::Relocate(_) => Description::op(&envelope.request.op).with("relocate", true),
             Extension::Burst(step) => Description::new("burst").with("step", format!("{step:?}")),
             Extension::NoRecall => Description::op(&envelope.request.op).with("no_recall", true),
+            Extension::Overdraft => Description::op(&envelope.request.op).with("overdraft", true),
             Extension::Open => Description::op(&envelope.request.op).with("open", true),
             Extension::Path(path) => Description::new("lookup_path")
                 .with("dir", path.dir)

@@ -11,7 +11,7 @@ use crate::remote::{self, Destination, MOVE_XATTR_PREFIX, Move, RemoteError};
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use proto::chunk::ValuePurpose;
-use proto::message::{FileKind, Op, Refusal, Upload, XattrHow};
+use proto::message::{Extension, FileKind, Op, Refusal, Upload, XattrHow};
 use proto::{Ino, Name};
 use std::ffi::OsStr;
 
@@ -46,6 +46,7 @@ pub async fn move_across(home: Target<'_>, from: &OsStr, to: &OsStr) -> Result<(
         change_note(
             &source.listed,
             Upload::RemoveXattr { ino: source.listed.attr.ino, name: intent.as_bytes().into() },
+            None,
         )
         .await?;
     } else if let Some(copy) = existing.as_ref().filter(|old| old.kind == FileKind::Dir) {
@@ -87,16 +88,18 @@ fn note_for(dir: Ino, name: &Name, copy: Option<Ino>) -> String {
     format!("{MOVE_XATTR_PREFIX}{}", &hash.to_hex()[..16])
 }
 
+/// The note may exceed the quota, so that files can leave a full home.
 async fn note(dir: &remote::Entry, name: &str) -> Result<()> {
     let value = dir.tree.session.encrypt(ValuePurpose::Xattr, b"");
-    change_note(dir, Upload::SetXattr { ino: dir.attr.ino, name: name.as_bytes().into(), value, how: XattrHow::Set })
-        .await
+    let set = Upload::SetXattr { ino: dir.attr.ino, name: name.as_bytes().into(), value, how: XattrHow::Set };
+    change_note(dir, set, Some(Extension::Overdraft)).await
 }
 
-/// A refusal is ignored, so that files can leave a home whose quota is full.
-async fn change_note(dir: &remote::Entry, change: Upload) -> Result<()> {
-    match dir.tree.call(&dir.path, Op::Upload(change)).await {
-        Err(error @ RemoteError::Failed { .. }) => Err(error.into()),
-        _ => Ok(()),
+async fn change_note(dir: &remote::Entry, change: Upload, modifier: Option<Extension>) -> Result<()> {
+    let guards = dir.tree.guard(&dir.path, dir.attr.ino)?;
+    match dir.tree.change(&dir.path, Op::Upload(change), modifier, guards).await {
+        // Another run of this move has removed the note.
+        Ok(_) | Err(RemoteError::Refused { refusal: Refusal::NoAttribute, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
