@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct Assumptions {
     /// The server refuses the change unless all of them hold. At most [`Assumptions::MAX_GUARDS`].
     pub guards: Vec<Guard>,
+    /// The change builds a file that is to replace the one with this name, so the quota charges only their difference.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<(Ino, Name)>,
 }
 
 /// Holds if `names` lead from `dir` to `ino`. They lie in the session's namespace or, from a share, in its user's home.
@@ -52,7 +55,7 @@ impl Assumptions {
 
 impl From<Vec<Guard>> for Assumptions {
     fn from(guards: Vec<Guard>) -> Assumptions {
-        Assumptions { guards }
+        Assumptions { guards, replaces: None }
     }
 }
 

@@ -16,6 +16,7 @@ mod orphans;
 mod overshoot;
 mod publish;
 mod rename;
+mod replacement;
 mod replay;
 mod restore;
 mod space;

@@ -103,7 +103,8 @@ impl Session {
         }
         // On replay, the server needs `seen` to refuse a rename after a failed write.
         let (time, seen) = (options.time, state.core.status().position().seen);
-        let entry = Entry { waiter, extension, assumes, payload, time, seen, ..Entry::internal(op, now_ms) };
+        let only_in = if assumes.is_some() && state.core.incomplete.rejects(&op) { Some(NO_SESSION) } else { None };
+        let entry = Entry { waiter, extension, assumes, payload, time, seen, only_in, ..Entry::internal(op, now_ms) };
         (false, state.core.submit(now_ms, entry, actions))
     }
 

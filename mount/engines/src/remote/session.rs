@@ -16,7 +16,8 @@ use kfs_client::{CallError, Client, Request, part};
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Extension, Guard, HistoryRequest, HistoryUsage, Mark, Op, Outcome, Refusal, Snapshot, StoredExtent, When,
+    Assumptions, Attr, Extension, Guard, HistoryRequest, HistoryUsage, Mark, Op, Outcome, Refusal, Snapshot,
+    StoredExtent, When,
 };
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -75,17 +76,17 @@ impl Session {
         self.request_if(op, extension, Vec::new()).await
     }
 
-    /// [`Session::request`] for a change that the server refuses unless the guards hold.
+    /// [`Session::request`] for a change that the server refuses unless its assumptions hold.
     pub async fn request_if(
         &self,
         op: Op,
         extension: Option<Extension>,
-        guards: Vec<Guard>,
+        assumes: impl Into<Assumptions>,
     ) -> Result<(Outcome, Bytes), SessionError> {
         let (client, wait_limit) = (self.client(), self.client().patience());
         let wait_limit = if extension.is_some() { wait_limit.bounded(client.timeout()) } else { wait_limit };
         let is_batched = is_per_entry(&op, extension.as_ref());
-        let request = Request::new(op).with_modifier(extension).assuming(guards);
+        let request = Request::new(op).with_modifier(extension).assuming(assumes);
         let reply = match is_batched {
             true => client.requests().call_batched(request, &wait_limit).await?,
             false => client.requests().call(request, &wait_limit).await?,

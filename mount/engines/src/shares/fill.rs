@@ -14,7 +14,7 @@ use crate::report::{Failures, Reporter, Silent};
 use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
-use proto::message::{Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Relocate, Upload};
+use proto::message::{Assumptions, Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Relocate, Upload};
 use proto::{Ino, Name, Time};
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
@@ -124,7 +124,15 @@ impl<'a> Fill<'a> {
         while let Some(from) = next {
             let page = self.from.extents(step.path.as_os_str(), source.ino, from).await?;
             next = page.next;
-            self.from.copy_page((page, &content), (&self.to.session, copy.ino), Some(&self.budget), bar).await?;
+            self.from
+                .copy_page(
+                    (page, &content),
+                    (&self.to.session, copy.ino),
+                    &Assumptions::default(),
+                    Some(&self.budget),
+                    bar,
+                )
+                .await?;
         }
         self.finish(step, &copy).await?;
         Ok(copy.ino)

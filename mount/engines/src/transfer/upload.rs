@@ -20,6 +20,7 @@ use super::extents::{ExtentId, is_zero};
 use super::flow::Allowance;
 use crate::remote::session::{Session, SessionError};
 use anyhow::Result;
+use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_client::Client;
 use proto::message::{Attr, AttrChange, FileKind, Guard, NewContent, Refusal};
@@ -118,7 +119,7 @@ impl Uploader {
 
     /// Creates an uploader whose temporary names contain `tag`, so that a later process with that tag recognises them.
     pub fn tagged(client: Client, tag: &str) -> Uploader {
-        let requests = Requests { client };
+        let requests = Requests::new(client);
         Uploader {
             temporaries: Temporaries::new(requests.clone(), tag),
             requests,
@@ -150,7 +151,7 @@ impl Uploader {
                     let Some(second) = next().await? else {
                         let bytes = if is_zero(&plain) { 0 } else { plain.len() };
                         if self.quota.is_tight.load(Ordering::Relaxed) {
-                            self.quota.check_small(self, bytes as u64).await?;
+                            self.quota.check_small(&self.replacing(target), bytes as u64).await?;
                         }
                         allowance.pace(bytes).await;
                         progress.inc(plain.len() as u64);
@@ -173,18 +174,29 @@ impl Uploader {
                 let encrypted = (!is_zero(&plain)).then(|| self.client.content().encrypt_now(&plain)).transpose()?;
                 let (key, payload) = encrypted.map(|content| (content.key, content.sealed)).unzip();
                 let content = NewContent::Inline { size: plain.len() as u32, key };
-                let (payload, was_checked) = (payload.unwrap_or_default(), self.quota.is_tight.load(Ordering::Relaxed));
-                match self.create_whole(target, content.clone(), payload.clone()).await {
-                    Err(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)) if !was_checked => {
-                        self.quota.is_tight.store(true, Ordering::Relaxed);
-                        // This also releases the files that the session has deleted or replaced.
-                        Box::pin(self.quota.check_small(self, plain.len() as u64)).await?;
-                        Ok(Box::pin(self.create_whole(target, content, payload)).await?)
-                    }
-                    created => Ok(created?),
-                }
+                Ok(self.create_within_quota(target, content, payload.unwrap_or_default(), plain.len() as u64).await?)
             }
         }
+    }
+
+    /// Creates or replaces the target with one request. It names the replaced file only once the quota is tight.
+    async fn create_within_quota(
+        &self,
+        target: &Target,
+        content: NewContent,
+        payload: Bytes,
+        bytes: u64,
+    ) -> Result<Attr, SessionError> {
+        if !self.quota.is_tight.load(Ordering::Relaxed) {
+            match self.create_whole(target, content.clone(), payload.clone()).await {
+                Err(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)) => {}
+                created => return created,
+            }
+            self.quota.is_tight.store(true, Ordering::Relaxed);
+            // This also releases the files that the session has deleted or replaced.
+            Box::pin(self.quota.check_small(&self.replacing(target), bytes)).await?;
+        }
+        Box::pin(self.replacing(target).create_whole(target, content, payload)).await
     }
 
     async fn store(
@@ -201,7 +213,8 @@ impl Uploader {
             None => (target.dir, None),
         };
         let stored_bytes = earlier.as_ref().map_or(0, |(_, old)| old.allocated);
-        let claim = match self.quota.claim(self, source.map(|source| source.file), stored_bytes).await {
+        let requests = &self.replacing(target);
+        let claim = match self.quota.claim(requests, source.map(|source| source.file), stored_bytes).await {
             Ok(claim) => claim,
             Err(error) => {
                 // Discard the partial file only if no other upload has claimed quota, since a claim may be too high.
@@ -222,9 +235,9 @@ impl Uploader {
                 }
             };
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
-            let (attr, plan) = tokio::join!(self.create_temporary(temporary.place(), target, None), plan);
+            let (attr, plan) = tokio::join!(requests.create_temporary(temporary.place(), target, None), plan);
             let (attr, (mut planner, replaced)) = (attr?, plan?.unzip());
-            let mut writer = Writer::new(self, attr.ino, claim, allowance, progress);
+            let mut writer = Writer::new(requests, attr.ino, claim, allowance, progress);
             if let Some((name, old)) = earlier {
                 let free_bytes = self.temporaries.space().await.map_or(u64::MAX, |(free, _)| free);
                 writer.take_over(old.ino, old.size, free_bytes).await?;
@@ -294,7 +307,7 @@ impl Uploader {
                 Inherit::Nothing if temporary.key.is_some() => Inherit::All,
                 inherit => inherit,
             };
-            self.rename_whole(temporary.place(), &Target { inherit, ..target.clone() }).await
+            self.replacing(target).rename_whole(temporary.place(), &Target { inherit, ..target.clone() }).await
         };
         let result = finish.await;
         match &result {

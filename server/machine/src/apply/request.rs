@@ -190,6 +190,7 @@ impl Machine {
         txn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
         txn.ctx.may_have_completed = request.local || request.seen.is_some();
         txn.ctx.may_overdraw = request.modifier() == Some(&Modifier::Overdraft);
+        txn.ctx.replaces = request.assumes.as_ref().and_then(|assumes| assumes.replaces.clone());
         txn.ctx.lineage = self.clients.uploads.referenceable_sessions(txn.ctx.now, id, &session.lineage);
         txn.ctx.payload = request.payload.clone();
         txn.ctx.request_at = request.request_at;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{Attr, FileKind, Lease, Op, PerResource, Refusal, Resource, Upload, covering_lease};
 use proto::planted::{Bug, planted};
-use proto::{Ino, LogTime, NamespaceId, Position, SessionId, Time};
+use proto::{Ino, LogTime, Name, NamespaceId, Position, SessionId, Time};
 use std::collections::BTreeMap;
 
 /// The transaction of one frame of the log.
@@ -46,6 +46,8 @@ pub struct RequestContext {
     pub may_have_completed: bool,
     /// The request's extended attribute may exceed the quota.
     pub may_overdraw: bool,
+    /// The directory and name of the file that the request's file is to replace.
+    pub replaces: Option<(Ino, Name)>,
     pub namespace: NamespaceId,
     /// The session and its predecessors, whose uploads the request may reference.
     pub lineage: Vec<SessionId>,

@@ -24,7 +24,7 @@ pub(super) fn create_with_content(
     }
     let (extents, piece) = checked_payload(txn, content.size, &content.key)?;
     let allocated = piece.as_ref().map_or(0, |piece| piece.len.into());
-    space::check_space(txn, Resource::Bytes, allocated, false, |_| 0)?;
+    space::check_space(txn, Resource::Bytes, allocated, false, None, |_| 0)?;
     space::check_history_pressure(txn, &extents, allocated, false)?;
 
     // Nothing may fail after this.

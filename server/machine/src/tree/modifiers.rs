@@ -38,7 +38,7 @@ pub fn upload_with(txn: &mut Transaction, upload: &Upload, modifier: Option<&Mod
             txn.dir(*from_dir)?;
             // Check the quota and allocate the number first, because creating the whiteout must not fail after the
             // rename.
-            space::check_space(txn, Resource::Inodes, 1, false, |_| 0)?;
+            space::check_space(txn, Resource::Inodes, 1, false, None, |_| 0)?;
             let (kind, ino) = (FileKind::CharDevice, Some(inode_ranges::next_session_ino(txn)?));
             let renamed = upload::upload(txn, upload)?;
             // A rename between two links of one inode does nothing.
@@ -59,7 +59,7 @@ fn tmpfile(txn: &mut Transaction, dir: Ino, new: &NewInode) -> Result<Outcome, R
     if new.kind != FileKind::File || new.target.is_some() {
         return Err(Refusal::Invalid);
     }
-    space::check_space(txn, Resource::Inodes, 1, new.reserved, |_| 0)?;
+    space::check_space(txn, Resource::Inodes, 1, new.reserved, None, |_| 0)?;
     let ino = inode_ranges::new_ino(txn, new.ino)?;
 
     let mut attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);

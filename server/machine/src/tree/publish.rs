@@ -61,7 +61,7 @@ pub(super) fn publish(txn: &mut Transaction, upload: &Upload, publish: &Publish)
         (Upload::Rename { from_dir, from, how, .. }, NewContent::Temporary { mode }) => {
             check_temporary(txn, EntryName { dir: *from_dir, name: from })?;
             let attributes = Attributes::choose(txn, &parent, &new_file(*mode), target.as_ref(), publish.inherit);
-            space::check_space(txn, Resource::Bytes, attributes.xattr_bytes, false, |_| 0)?;
+            space::check_space(txn, Resource::Bytes, attributes.xattr_bytes, false, None, |_| 0)?;
             (rename::rename(txn, *from_dir, from, *dir, name, *how)?, attributes)
         }
         _ => return Err(Refusal::Invalid),
@@ -100,9 +100,9 @@ fn create(
         NewContent::Temporary { .. } => return Err(Refusal::Invalid),
     };
     let allocated = extents.iter().map(|extent| u64::from(extent.len)).sum();
-    space::check_space(txn, Resource::Bytes, allocated + xattr_bytes, false, |_| 0)?;
+    space::check_space(txn, Resource::Bytes, allocated + xattr_bytes, false, None, |_| 0)?;
     space::check_history_pressure(txn, &extents, allocated, false)?;
-    space::check_space(txn, Resource::Inodes, 1, new.reserved, |_| 0)?;
+    space::check_space(txn, Resource::Inodes, 1, new.reserved, None, |_| 0)?;
     let ino = inode_ranges::new_ino(txn, new.ino)?;
 
     let attr = Attr { size, allocated, ..Attr::made(ino, parent, new, txn.ctx.time, txn.ctx.at) };

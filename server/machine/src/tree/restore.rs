@@ -28,7 +28,7 @@ pub(super) fn create_from_history(
     if !extents.iter().all(|extent| txn.is_referenced(&extent.chunk)) {
         return Err(Refusal::ForeignChunk);
     }
-    space::check_space(txn, Resource::Bytes, old.allocated, false, |_| 0)?;
+    space::check_space(txn, Resource::Bytes, old.allocated, false, None, |_| 0)?;
 
     // Nothing may fail after this.
     let Outcome::Entry(Attr { ino, nlink, ctime, version, parent, .. }) = upload::create(txn, dir, name, new)? else {

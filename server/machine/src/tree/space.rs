@@ -1,21 +1,23 @@
 //! Checks that a change fits its reservation, the quota and the disk.
 
-use super::overshoot;
+use super::{overshoot, replacement};
 use crate::command::{ClientRequest, Modifier};
 use crate::features::Feature;
 use crate::history;
 use crate::kv::Kv;
 use crate::rows::{ExtentRow, HISTORY_QUOTA_MULTIPLE, Key, Transaction, table};
+use proto::Ino;
 use proto::message::{HistoryPressure, Op, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 
-/// Checks that the reservation, quota and disk allow adding `amount - covered`. `covered` gives the overwritten part,
-/// and is called only if `amount` does not fit.
+/// Checks that the reservation, quota and disk allow adding `amount - covered` to `file`, or to a new one. `covered`
+/// gives the overwritten part, and is called only if `amount` does not fit.
 pub(super) fn check_space(
     txn: &mut Transaction,
     of: Resource,
     amount: u64,
     reserved: bool,
+    file: Option<Ino>,
     covered: impl FnOnce(&mut Transaction) -> u64,
 ) -> Result<(), Refusal> {
     let own = if reserved { txn.ctx.allowance.own[of] } else { 0 };
@@ -28,7 +30,7 @@ pub(super) fn check_space(
             return Err(Refusal::NoSpace);
         }
         let limit = own.saturating_add(free_quota(txn, of));
-        if amount > limit && amount - covered(txn) > limit {
+        if amount > limit && amount - covered(txn) > limit && !replacement::fits(txn, of, amount, file) {
             return Err(Refusal::QuotaExceeded);
         }
     }

@@ -55,7 +55,7 @@ pub(super) fn create(txn: &mut Transaction, dir: Ino, name: &Name, new: &NewInod
     if new.target.as_ref().is_some_and(|target| value_bytes(target) > MAX_TARGET_BYTES) {
         return Err(Refusal::TooLarge);
     }
-    space::check_space(txn, Resource::Inodes, 1, new.reserved, |_| 0)?;
+    space::check_space(txn, Resource::Inodes, 1, new.reserved, None, |_| 0)?;
     let ino = inode_ranges::new_ino(txn, new.ino)?;
 
     let mut attr = Attr::made(ino, &parent.attr, new, txn.ctx.time, txn.ctx.at);

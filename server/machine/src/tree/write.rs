@@ -33,7 +33,7 @@ pub(super) fn write(
     let extents = checked_pieces(txn, base, pieces)?;
     let end = extents.last().map_or(old.attr.size, ExtentRow::end);
     let bytes = extents.iter().map(|extent| u64::from(extent.len)).sum();
-    space::check_space(txn, Resource::Bytes, bytes, reserved, |txn| {
+    space::check_space(txn, Resource::Bytes, bytes, reserved, Some(ino), |txn| {
         extents.iter().map(|extent| txn.rows.covered(old.content(), extent.offset, extent.end())).sum()
     })?;
     space::check_history_pressure(txn, &extents, bytes, reserved)?;
@@ -143,7 +143,7 @@ pub(super) fn clone_range(
 
     let ends = |extent: &ExtentRow| (extent.offset.max(from.offset), extent.end().min(from_end));
     let adds = extents.iter().map(ends).map(|(start, stop)| stop - start).sum();
-    space::check_space(txn, Resource::Bytes, adds, reserved, |txn| {
+    space::check_space(txn, Resource::Bytes, adds, reserved, Some(to), |txn| {
         txn.rows.covered(old.content(), to_offset, end).min(adds)
     })?;
 

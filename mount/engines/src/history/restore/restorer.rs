@@ -16,7 +16,8 @@ use anyhow::{Context, Error, Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Attr, Delete, Expected, Extension, FileKind, Guard, Mark, NewInode, Op, Refusal, RenameHow, Upload, View,
+    Assumptions, Attr, Delete, Expected, Extension, FileKind, Guard, Mark, NewInode, Op, Refusal, RenameHow, Upload,
+    View,
 };
 use proto::{Ino, Name, Position};
 use std::cell::RefCell;
@@ -145,7 +146,13 @@ impl<'a> Restorer<'a> {
                 let page = past.extents(path, attr.ino, from).await?;
                 next = page.next;
                 let copied = past
-                    .copy_page((page, &content), (&self.live.session, copy.ino), None, &ProgressBar::hidden())
+                    .copy_page(
+                        (page, &content),
+                        (&self.live.session, copy.ino),
+                        &Assumptions::default(),
+                        None,
+                        &ProgressBar::hidden(),
+                    )
                     .await;
                 copied.map_err(RemoteError::call(path))?;
             }

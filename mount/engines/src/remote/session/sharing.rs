@@ -4,7 +4,7 @@ use super::{Cause, Session, SessionError};
 use bytes::Bytes;
 use kfs_client::content::{ChunkWriter, SealedPiece};
 use kfs_client::{Account, AccountError, Request};
-use proto::message::{AccountRefusal, Op, Refusal, ShareInfo, Upload, UserKey, WriteAt};
+use proto::message::{AccountRefusal, Assumptions, Op, Refusal, ShareInfo, Upload, UserKey, WriteAt};
 use proto::{Ino, NamespaceId};
 
 impl From<AccountError> for SessionError {
@@ -48,9 +48,20 @@ impl Session {
 
     /// Encrypts and writes at most one chunk of a file.
     pub async fn write(&self, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
+        self.write_if(ino, offset, plain, Assumptions::default()).await
+    }
+
+    pub(crate) async fn write_if(
+        &self,
+        ino: Ino,
+        offset: u64,
+        plain: Bytes,
+        assumes: Assumptions,
+    ) -> Result<(), SessionError> {
         let SealedPiece { piece, payload, .. } = ChunkWriter::default().piece(self.0.content(), offset, plain).await?;
         let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false };
-        self.0.requests().call(Request::new(Op::Upload(write)).with_payload(payload), &self.0.patience()).await?;
+        let request = Request::new(Op::Upload(write)).with_payload(payload).assuming(assumes);
+        self.0.requests().call(request, &self.0.patience()).await?;
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use kfs_client::content::ReadExtent;
 use proto::Ino;
 use proto::chunk::ValuePurpose;
-use proto::message::{AclKind, Attr, AttrChange, FileKind, Op, StoredExtent, Upload, WriteAt, XattrHow};
+use proto::message::{AclKind, Assumptions, Attr, AttrChange, FileKind, Op, StoredExtent, Upload, WriteAt, XattrHow};
 use std::ffi::OsStr;
 use std::ops::Range;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -71,20 +71,21 @@ impl Tree {
         &self,
         (page, source): (ExtentPage, &ReadExtent<SessionError>),
         (to, ino): (&Session, Ino),
+        assumes: &Assumptions,
         budget: Option<&Semaphore>,
         progress: &ProgressBar,
     ) -> Result<(), SessionError> {
         if page.attr.ino.namespace() == ino.namespace() && !page.extents.is_empty() {
             progress.inc(page.extents.iter().map(|extent| u64::from(extent.len)).sum());
             let write = Upload::Write { ino, at: WriteAt::Offsets, pieces: page.into_references(), reserved: false };
-            return to.request(Op::Upload(write), None).await.map(drop);
+            return to.request_if(Op::Upload(write), None, assumes.clone()).await.map(drop);
         }
         let window = budget.map_or(COPIES_PER_FILE, |_| files_in_flight());
         let copy = |extent: StoredExtent| {
             let read = source(extent.clone(), page.payload.clone(), false);
             async move {
                 let _permit = OptionFuture::from(budget.map(|budget| budget.acquire_many(extent.len))).await;
-                to.write(ino, extent.offset, read.await?).await?;
+                to.write_if(ino, extent.offset, read.await?, assumes.clone()).await?;
                 progress.inc(extent.len.into());
                 Ok(())
             }

@@ -6,6 +6,7 @@ use crate::transfer::delta::{Basis, Reuse};
 use crate::transfer::extents::end_of;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kfs_client::Request;
 use kfs_client::reply::Extents;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Op, Outcome, Range, StoredExtent, Upload, View};
@@ -52,7 +53,8 @@ pub async fn clone_all(requests: &Requests, reuses: &[(Reuse, Bytes)], to: Ino) 
     }
     let (client, wait_limit) = (&requests.client, &requests.client.patience());
     let clone = |&(from, to_offset): &(Range, u64)| {
-        client.requests().call_batched(Op::Upload(Upload::Clone { from, to, to_offset }), wait_limit)
+        let request = Request::new(Op::Upload(Upload::Clone { from, to, to_offset }));
+        client.requests().call_batched(request.assuming(requests.assumptions(Vec::new())), wait_limit)
     };
     for (reply, (run, _)) in join_all(runs.iter().map(clone)).await.into_iter().zip(&runs) {
         let outcome = unless_refused(reply.map(|reply| reply.outcome).map_err(SessionError::from))?;

@@ -1,9 +1,10 @@
 //! Copies a remote file. The server does that alone within a namespace, unless the file has many extents. Otherwise a
 //! temporary file is filled, and published like an upload.
 
+use super::requests::Requests;
 use super::{Target, TemporaryFile, Uploader};
 use crate::remote::Entry;
-use crate::remote::session::SessionError;
+use crate::remote::session::{Session, SessionError};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -16,7 +17,7 @@ impl Uploader {
     pub async fn copy(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {
         if source.attr.ino.namespace() == target.dir.namespace() {
             let content = NewContent::Copy { ino: source.attr.ino, mark: source.tree.mark() };
-            match self.create_whole(target, content, Bytes::new()).await {
+            match self.create_within_quota(target, content, Bytes::new(), source.attr.allocated).await {
                 // After `Stale`, separate requests tell a missing source from a missing directory.
                 Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
                 copied => return Ok(copied.inspect(|attr| progress.inc(attr.allocated))?),
@@ -29,15 +30,16 @@ impl Uploader {
         let _open = source.tree.keep_open(source.attr.ino);
         let can_clone = !source.tree.is_past() && source.attr.ino.namespace() == target.dir.namespace();
         let _reservation = source.tree.reserve(source.attr.allocated).await;
-        self.quota.check_small(self, source.attr.allocated).await?;
+        let requests = &self.replacing(target);
+        self.quota.check_small(requests, source.attr.allocated).await?;
         let temporary = self.temporaries.reserve(target.dir, None);
         let fill = async {
-            let attr = self.create_temporary(temporary.place(), target, None).await?;
-            if can_clone && self.clone_file(&source.attr, attr.ino).await? {
+            let attr = requests.create_temporary(temporary.place(), target, None).await?;
+            if can_clone && requests.clone_file(&source.attr, attr.ino).await? {
                 progress.inc(source.attr.allocated);
                 return Ok((attr, None));
             }
-            let size = Box::pin(self.copy_extents(source, attr.ino, progress)).await?;
+            let size = Box::pin(requests.copy_extents(source, attr.ino, progress)).await?;
             anyhow::Ok((attr, Some(size)))
         };
         match fill.await {
@@ -50,7 +52,9 @@ impl Uploader {
             }
         }
     }
+}
 
+impl Requests {
     /// After `false`, the source has changed since it was listed, and `to` is empty again.
     async fn clone_file(&self, source: &Attr, to: Ino) -> Result<bool, SessionError> {
         match self.clone_range(Range { ino: source.ino, offset: 0, len: source.size }, to).await {
@@ -67,6 +71,8 @@ impl Uploader {
     async fn copy_extents(&self, Entry { tree, path, attr }: &Entry, ino: Ino, progress: &ProgressBar) -> Result<u64> {
         let (mut from, mut version) = (0, None);
         let content = tree.session.file_source();
+        let session = Session(self.client.clone());
+        let assumes = self.assumptions(Vec::new());
         loop {
             let page = tree.extents(path, attr.ino, from).await?;
             ensure!(
@@ -75,7 +81,7 @@ impl Uploader {
                 shown(path)
             );
             let (size, next) = (page.attr.size, page.next);
-            tree.copy_page((page, &content), (&self.session(), ino), None, progress).await?;
+            tree.copy_page((page, &content), (&session, ino), &assumes, None, progress).await?;
             let Some(next) = next else { return Ok(size) };
             from = next;
         }

@@ -51,7 +51,7 @@ struct Measurement {
 
 impl QuotaCheck {
     /// Claims quota for a file, of which an interrupted upload has `stored_bytes`. A stream claims nothing.
-    pub async fn claim(&self, requests: &Requests, file: Option<&File>, stored_bytes: u64) -> Result<Claim<'_>> {
+    pub async fn claim(&self, requests: &Requests, file: Option<&File>, mut stored_bytes: u64) -> Result<Claim<'_>> {
         let Some(file) = file.filter(|_| requests.client.quota().is_limited(Resource::Bytes)) else {
             return Ok(Claim { quota: self, bytes: 0 });
         };
@@ -63,9 +63,13 @@ impl QuotaCheck {
                 Err(measurement) => measurement,
             };
             if !std::mem::replace(&mut is_counted, true) {
+                stored_bytes = stored_bytes.saturating_add(requests.replaced_bytes().await?);
                 let (file, limit) = (file.try_clone()?, free_bytes.saturating_add(stored_bytes));
                 let counted = proto::task::offload(move || data_bytes(&file, limit)).await??;
                 bytes = counted.saturating_sub(stored_bytes);
+                if bytes == 0 {
+                    return Ok(Claim { quota: self, bytes });
+                }
             }
             if bytes > free_bytes || started.elapsed() >= CLAIM_TIMEOUT && bytes + self.claimed() > free_bytes {
                 bail!(SessionError::Refused(refusal.unwrap_or(Refusal::QuotaExceeded)));
@@ -79,6 +83,7 @@ impl QuotaCheck {
         if requests.client.quota().is_limited(Resource::Bytes)
             && let Err(Measurement { free_bytes, refusal: Some(refusal), .. }) = self.try_claim(requests, bytes).await?
             && bytes > free_bytes
+            && (refusal == Refusal::NoSpace || bytes.saturating_sub(requests.replaced_bytes().await?) > free_bytes)
         {
             return Err(SessionError::Refused(refusal));
         }

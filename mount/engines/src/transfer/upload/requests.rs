@@ -1,6 +1,6 @@
 //! Single requests of uploads, with typed results.
 
-use super::{Overwrite, PRIVATE_MODE, Target};
+use super::{Inherit, Overwrite, PRIVATE_MODE, Target};
 use crate::remote::new_inode;
 use crate::remote::session::SessionError;
 use bytes::Bytes;
@@ -8,17 +8,44 @@ use kfs_client::reply::{Renamed, ReplyType};
 use kfs_client::{Client, Request};
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    Attr, AttrChange, Expected, Extension, FileKind, Guard, NewContent, NewInode, Op, Outcome, Publish, Range, Refusal,
-    RenameHow, Upload, View,
+    Assumptions, Attr, AttrChange, Expected, Extension, FileKind, Guard, NewContent, NewInode, Op, Outcome, Publish,
+    Range, Refusal, RenameHow, Resource, Upload, View,
 };
 use proto::{Ino, Name};
 
 #[derive(Clone)]
 pub struct Requests {
     pub client: Client,
+    /// See [`Assumptions::replaces`].
+    replaces: Option<(Ino, Name)>,
 }
 
 impl Requests {
+    pub(super) fn new(client: Client) -> Requests {
+        Requests { client, replaces: None }
+    }
+
+    /// The requests that build a file for `target`. Under a quota, they say which file it replaces.
+    pub(super) fn replacing(&self, target: &Target) -> Requests {
+        let is_limited = Resource::ALL.into_iter().any(|of| self.client.quota().is_limited(of));
+        let mut requests = self.clone();
+        if is_limited && target.overwrite != Overwrite::Never && target.inherit != Inherit::Nothing {
+            requests.replaces = Some((target.dir, target.name.clone()));
+        }
+        requests
+    }
+
+    /// The quota that these requests' file frees when it gets its name.
+    pub(super) async fn replaced_bytes(&self) -> Result<u64, SessionError> {
+        let Some((dir, name)) = self.replaces.clone() else { return Ok(0) };
+        let old = self.lookup(dir, name).await?;
+        Ok(old.filter(|old| old.nlink == 1).map_or(0, |old| old.allocated))
+    }
+
+    pub(super) fn assumptions(&self, guards: Vec<Guard>) -> Assumptions {
+        Assumptions { guards, replaces: self.replaces.clone() }
+    }
+
     pub async fn create(
         &self,
         place: (Ino, Name),
@@ -53,7 +80,7 @@ impl Requests {
     ) -> Result<Attr, SessionError> {
         let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
         let create = Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } };
-        self.ask(Request::new(Op::Upload(create)).assuming(guards)).await
+        self.ask(Request::new(Op::Upload(create)).assuming(self.assumptions(guards))).await
     }
 
     pub async fn rename(&self, from: (Ino, Name), to: (Ino, Name), overwrite: Overwrite) -> Result<Attr, SessionError> {
@@ -107,11 +134,8 @@ impl Requests {
         let publish = Publish { content, mtime: target.mtime, overwrite: target.overwrite, inherit: target.inherit };
         let request =
             Request::new(Op::Upload(upload)).with_modifier(Extension::Publish(Box::new(publish))).with_payload(payload);
-        let reply = self
-            .client
-            .requests()
-            .call_batched(request.assuming(target.guards.clone()), &self.client.patience())
-            .await?;
+        let request = request.assuming(self.assumptions(target.guards.clone()));
+        let reply = self.client.requests().call_batched(request, &self.client.patience()).await?;
         Ok(reply.typed::<Renamed>()?.outcome.moved)
     }
 
@@ -164,6 +188,7 @@ impl Requests {
     }
 
     pub(super) async fn call(&self, op: Op, payload: Bytes) -> Result<Outcome, SessionError> {
-        Ok(self.client.requests().call(Request::new(op).with_payload(payload), &self.client.patience()).await?.outcome)
+        let request = Request::new(op).with_payload(payload).assuming(self.assumptions(Vec::new()));
+        Ok(self.client.requests().call(request, &self.client.patience()).await?.outcome)
     }
 }
