@@ -7,6 +7,7 @@ mod many_paths;
 mod paths;
 mod private_files;
 mod properties;
+mod races;
 mod rsync;
 mod small_files;
 mod tree_commands;
