@@ -1,5 +1,6 @@
 //! The targets and flags of `kfs put` and `get`; `transfers.sh` has the steps.
 
+mod live;
 mod scanner;
 mod scripts;
 

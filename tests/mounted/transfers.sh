@@ -171,4 +171,6 @@ test_unsafe_moves() {
 
 # shellcheck source=transfers/scripts.sh
 . "${3%.sh}/scripts.sh"
+# shellcheck source=transfers/live.sh
+. "${3%.sh}/live.sh"
 "test_$1"

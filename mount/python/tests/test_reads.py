@@ -1,6 +1,5 @@
 """Ranges: their bytes, their cost and their version."""
 
-import itertools
 import os
 import pickle
 import random
@@ -8,7 +7,7 @@ import random
 import fsspec
 import pytest
 from fsspec.callbacks import Callback
-from support import MIB, Traffic, noise, wait_until
+from support import MIB, Traffic, noise
 
 import kfs
 
@@ -86,36 +85,26 @@ def test_an_open_file_keeps_its_version(fs, top):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_read_fails_rather_than_mix_versions(dev, fs, top, is_replaced):
+def test_a_read_keeps_its_version_or_fails(dev, fs, top, is_replaced):
     # More extents than an open file knows at first.
     path, offsets = f"{top}/file", range(0, 300 * MIB, MIB)
     with open(f"{dev.mount}{path}", "wb", buffering=0) as local:
         for offset in offsets:
             os.pwrite(local.fileno(), b"1", offset)
         os.fsync(local.fileno())
-    # An open file knows the extents from each offset that it has read, so only a lower one asks the server.
-    lower_offsets = itertools.count(offsets[-1] - 1, -1)
-
-    def is_gone(file):
-        file.seek(next(lower_offsets))
-        try:
-            assert file.read(1) == b"\0"
-        except kfs.FileChangedError:
-            return True
-        return False
 
     with fs.open(path) as file:
         assert file.read(1) == b"1"
         if is_replaced:
             fs.pipe(path, b"2")
-            # The server keeps a replaced file until its writer has released it, which happens in the background.
-            wait_until(lambda: is_gone(file))
-        else:
-            with open(f"{dev.mount}{path}", "r+b", buffering=0) as local:
-                os.pwrite(local.fileno(), b"2", offsets[-1])
-                os.fsync(local.fileno())
+            file.seek(offsets[-1])
+            assert file.read(1) == b"1"
+            return
+        with open(f"{dev.mount}{path}", "r+b", buffering=0) as local:
+            os.pwrite(local.fileno(), b"2", offsets[-1])
+            os.fsync(local.fileno())
         for _ in range(2):
-            file.seek(next(lower_offsets) if is_replaced else offsets[-1])
+            file.seek(offsets[-1])
             with pytest.raises(kfs.FileChangedError):
                 file.read(1)
 

@@ -235,3 +235,15 @@ def test_a_get_reaches_all_shares_and_their_past(fs, guest, top, tmp_path):
     run("kfs", "unshare", top, "guest")
     for copy in (tmp_path / f"now{top}", tmp_path / "past"):
         assert {name: (copy / name).read_bytes() for name in files} == files
+
+
+def test_a_recursive_put_skips_kfs_mounts_and_secrets_that_it_does_not_name(fs, top, mounted, tmp_path):
+    (tmp_path / "notes").write_text("notes")
+    (tmp_path / "key.txt").write_text("kfs recovery key, version 1\n")
+    (tmp_path / "files").symlink_to(mounted)
+    with pytest.warns(UserWarning, match="skipped") as notices:
+        fs.put(f"{tmp_path}/", f"{top}/backup", recursive=True)
+    assert len(notices) == 2
+    assert fs.find(top) == [f"{top}/backup/notes"]
+    fs.put(str(tmp_path / "key.txt"), f"{top}/key", recursive=True)
+    assert fs.exists(f"{top}/key")

@@ -45,10 +45,10 @@ pub trait Adapter {
         true
     }
 
-    /// Completes a failed `rebuild`, which has only emptied the shared folder.
+    /// Completes a failed `rebuild`, which has kept the shared folder.
     fn finish_rebuild(&self, cell: &Cell, failure: &Outcome, local: &str, remote: &str) {
         assert!(failure.text.contains("resource busy") || failure.text.contains("kfs unshare"), "{failure:?}");
-        cell.sh(&format!("kfs put -rT {local} /{remote}"));
+        cell.sh(&format!("kfs put -rT --delete --yes {local} /{remote}"));
     }
 }
 

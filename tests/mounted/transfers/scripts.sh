@@ -424,11 +424,9 @@ test_guards() {
     fails /put/f1 transfer put -rTu
     fails /put/f1 k put -uT --move src/f1 /put/f1
     same "$(k cat /put/{f1,new} /cp/f1 | xargs)" 'edited src/new edited'
-    for flag in --yes --delete; do
-        echo edited | k put - /put/f1
-        transfer put -rTu $flag
-        same "$(k cat /put/f1)" src/f1
-    done
+    fails /put/f1 transfer put -rTu --delete
+    transfer put -rTu --yes
+    same "$(k cat /put/f1)" src/f1
 
     for command in put get cp; do
         fails "$command/src; add -T" transfer $command -r --delete
@@ -495,6 +493,24 @@ test_update_times() {
     k put -rTup --delete two /one
     exits 1 k get -rTu --delete /one copy
     same "$(cat copy/index)" edited
+
+    # A plain copy has the time of the copying, which is no edit.
+    files plain/index
+    touch -d '2 days ago' plain/index
+    k put -rT plain /plain
+    k get -rT /plain plain-copy
+    echo second >plain/index
+    touch -d yesterday plain/index
+    k put -rTu plain /plain
+    k get -rTu /plain plain-copy
+    cmp plain/index plain-copy/index
+    # An edit that looks like a copy stays: `cp -p` gives it a time before its birth.
+    echo edited >draft
+    touch -d '1 hour ago' draft
+    rm plain-copy/index
+    cp -p draft plain-copy/index
+    exits 1 k get -rTu --delete /plain plain-copy
+    cmp draft plain-copy/index
 }
 
 test_missing_share() {

@@ -1,6 +1,7 @@
 //! Quotas and reservations of bytes and inodes.
 
 mod overshoot;
+mod replacement;
 mod xattrs;
 
 use super::*;

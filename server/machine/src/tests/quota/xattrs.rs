@@ -67,3 +67,14 @@ fn calls_that_an_older_mount_has_completed_get_a_bounded_overdraft() {
     assert_eq!(used(&mut world, &mut a).1, 8 << 20);
     audit(&world);
 }
+
+#[test]
+fn an_overdraft_stores_an_attribute_at_a_full_quota() {
+    let (mut world, mut a) = limited(1000);
+    let [full, dir] = ["full", "dir"].map(|name| world.mkdir(&mut a, ROOT, name));
+    world.entry(&mut a, set_xattr(full, 1000));
+    assert_eq!(world.call(&mut a, set_xattr(dir, 100)), Err(Refusal::QuotaExceeded));
+    world.call_extended(&mut a, set_xattr(dir, 100), Extension::Overdraft).expect("overdraws");
+    assert_eq!(used(&mut world, &mut a).1, 1100);
+    audit(&world);
+}
