@@ -83,9 +83,12 @@ struct ChoiceArgs {
     /// End --send-only or --receive-only.
     #[arg(long, group = "direction")]
     two_way: bool,
-    /// Obey .gitignore files too, on every machine. It creates .kfsignore-git in DIR and in each project.
+    /// Obey .gitignore files too, on every machine. It creates .kfsignore-git in DIR and in each project. DIR remembers it.
     #[arg(long)]
     gitignore: bool,
+    /// End --gitignore, and delete every .kfsignore-git in DIR. Stop sync on all machines, and then give it on each.
+    #[arg(long, conflicts_with_all = ["gitignore", "dry_run"])]
+    no_gitignore: bool,
     /// Limit each direction to RATE bytes per second, like 500K or 2M; 0 is no limit. DIR remembers it.
     #[arg(long, value_name = "RATE", value_parser = Rate::parse_flag)]
     bwlimit: Option<Rate>,
@@ -102,6 +105,7 @@ impl ChoiceArgs {
             (self.two_way, Direction::TwoWay),
         ];
         pairing.choices.direction = given(flags).next().unwrap_or(pairing.choices.direction);
+        pairing.gitignore = (pairing.gitignore || self.gitignore) && !self.no_gitignore;
         pairing.bwlimit = self.bwlimit.unwrap_or(pairing.bwlimit);
         Ok(())
     }
@@ -191,7 +195,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         init,
         once: args.once,
         dry_run: args.dry_run,
-        gitignore: args.choices.gitignore,
+        ends_gitignore: args.choices.no_gitignore,
         requests,
         own_files,
         config_files: config.files.clone(),
@@ -242,6 +246,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
                 // The selection and the remote path may have followed a rename.
                 if let Some(stored) = Pairing::load(&dir)?.filter(|_| !args.dry_run) {
                     (pairing.choices, pairing.remote) = (stored.choices, stored.remote);
+                    pairing.gitignore = stored.gitignore;
                 }
             }
         };

@@ -63,8 +63,8 @@ pub struct Options {
     pub init: Option<OsString>,
     pub once: bool,
     pub dry_run: bool,
-    /// Makes the folder obey `.gitignore` files from now on.
-    pub gitignore: bool,
+    /// `--no-gitignore`: deletes git's markers in the folder.
+    pub ends_gitignore: bool,
     pub requests: Vec<Request>,
     /// Lists kfs's own files. Sync calls it again when one of them or of `config_files` changes.
     pub own_files: Box<dyn Fn() -> OwnFiles>,

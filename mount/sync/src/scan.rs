@@ -3,7 +3,7 @@
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
 pub mod joins;
-mod markers;
+pub mod markers;
 pub mod moves;
 pub mod relocated;
 mod remote;
@@ -68,7 +68,7 @@ pub struct Scan {
     pub links: Links,
     pub git_dirs: BTreeSet<RelPath>,
     work_trees: BTreeMap<RelPath, WorkTree>,
-    /// The directories that need their own marker, for the machines that cannot see the one that they obey here.
+    /// The directories that need their own marker, for the machines that cannot see why they obey git's rules here.
     marked: BTreeSet<RelPath>,
     /// Directories that were moved or deleted while the scan listed them.
     pub raced: BTreeSet<RelPath>,
@@ -174,6 +174,9 @@ impl Scanner<'_> {
             is_fresh: self.freshness.is_fresh(&RelPath::default()),
             may_have_moved: false,
         };
+        if self.pairing.gitignore && !root.is_read_only {
+            self.found.marked.insert(RelPath::default());
+        }
         backlog.ahead = remote::look_ahead(namespaces, self.known_dirs(remote, &backlog.wanted)?).await?;
         self.enqueue(root, &mut backlog);
         loop {

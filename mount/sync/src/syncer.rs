@@ -18,8 +18,8 @@ use crate::privacy::{Exposed, Reloader};
 use crate::remote::{Namespaces, own_suspension};
 use crate::safety::{Deletions, Dependencies, Differences, Filling, Repositories, held_message};
 use crate::scan::moves::unfinished::{self, Unfinished};
-use crate::scan::relocated;
 use crate::scan::survey::{Findings, Survey};
+use crate::scan::{markers, relocated};
 use crate::state::{Merge, Pairing, State, Update};
 use crate::status::growing::Growing;
 use crate::status::{List, MAX_LISTED, Monitor, Phase, Question, flush};
@@ -384,6 +384,7 @@ impl<'a> Syncer<'a> {
             self.check_remote_root().await?;
             self.follow_git_marker().await?;
         }
+        self.remember_gitignore()?;
         self.reloader.refresh(&self.args.config_files, &self.args.own_files, &mut self.disk, scope.is_everything());
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
         let Findings { mut items, moves, mut corrections } =
@@ -430,6 +431,22 @@ impl<'a> Syncer<'a> {
             stored.save(&self.disk.root)?;
         }
         self.pairing.is_below_git_marker = is_below_git_marker;
+        Ok(())
+    }
+
+    /// A marker at the folder's top counts as `--gitignore`. It may come from another machine or an earlier release.
+    fn remember_gitignore(&mut self) -> Result<()> {
+        let is_decided = self.pairing.gitignore || self.args.ends_gitignore;
+        if is_decided || !markers::is_top_marked(&self.disk, &mut self.ledger.state)? {
+            return Ok(());
+        }
+        if !self.args.dry_run
+            && let Some(mut stored) = Pairing::load(&self.disk.root)?
+        {
+            stored.gitignore = true;
+            stored.save(&self.disk.root)?;
+        }
+        self.pairing.gitignore = true;
         Ok(())
     }
 

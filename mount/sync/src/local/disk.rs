@@ -48,8 +48,6 @@ pub struct Disk {
     pub root: PathBuf,
     pub trash: Trash,
     pub own_files: Exclusions,
-    /// A dry run with `--gitignore` creates no marker.
-    pub assumes_git_marker: bool,
     pub is_dry_run: bool,
     /// The device and inode of the lock file; `None` in a dry run before pairing.
     identity: Option<(u64, u64)>,

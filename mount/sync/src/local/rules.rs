@@ -82,7 +82,7 @@ impl Rules {
     pub fn enter(&mut self, disk: &Disk, dir: &RelPath) -> Vec<(RelPath, Result<RuleFile>)> {
         let [git, own] = [GIT_IGNORE_FILE, IGNORE_FILE].map(|name| dir.join(name.as_bytes()));
         self.descend(dir);
-        self.obeys_git = self.obeys_git || disk.assumes_git_marker || git::has_marker(disk, dir);
+        self.obeys_git = self.obeys_git || git::has_marker(disk, dir);
         let mut files = Vec::new();
         if let Some(repository) = self.find_repository(disk, dir) {
             let name = git::inside(disk, &repository.exclude_file).unwrap_or_else(|| dir.join(DOT_GIT.as_bytes()));

@@ -1,11 +1,38 @@
 //! Makes `--gitignore` follow a project wherever it goes, by giving it a marker of its own.
 //!
-//! Outside `.git`, a new marker is an empty directory, which git neither lists nor commits.
+//! Outside `.git`, a new marker is an empty directory, which git neither lists nor commits. `git clean` removes it, so
+//! the pairing remembers the marker at the folder's top, and the scan restores it.
 
 use super::Scan;
-use crate::local::Disk;
+use crate::local::{Disk, Walk};
 use crate::model::{DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, RelPath, Scope, Side};
 use crate::privacy::Sources;
+use crate::state::State;
+use anyhow::{Context, Result};
+use kfs_base::escape::shown;
+use std::fs;
+
+/// Whether the folder's top has the marker, or had it when it was last synced.
+pub fn is_top_marked(disk: &Disk, state: &mut State) -> Result<bool> {
+    let marker = RelPath::new(GIT_MARKER.as_bytes());
+    Ok(disk.join(&marker).exists() || state.snapshot()?.get(&marker)?.is_some())
+}
+
+pub fn delete_all(disk: &Disk) -> Result<()> {
+    let mut walk = Walk::new(disk, [(RelPath::default(), ())]);
+    while let Some((_, (), entries)) = walk.next() {
+        for listed in entries {
+            if !listed.path.is_git_marker() {
+                walk.enter(&listed, ());
+                continue;
+            }
+            let marker = disk.join(&listed.path);
+            let deleted = if listed.is_dir { fs::remove_dir(&marker) } else { fs::remove_file(&marker) };
+            deleted.with_context(|| format!("cannot delete {}, so git's rules still apply there", shown(&marker)))?;
+        }
+    }
+    Ok(())
+}
 
 /// Gives each project that obeys git's rules a marker which every copy or move by any program takes along, and which git
 /// does not list. Returns the new markers.

@@ -158,15 +158,13 @@ impl Survey {
             }
             let mut unscanned =
                 BTreeSet::from_iter(self.work_trees.scanned(scope, std::mem::take(&mut scan.work_trees)));
-            if !disk.is_dry_run && pairing.choices.direction == Direction::TwoWay {
+            if !disk.is_dry_run && pairing.choices.direction != Direction::ReceiveOnly {
                 for dir in markers::create(&mut scan, disk) {
                     let marker = dir.join(GIT_MARKER.as_bytes());
                     self.reporter
                         .notice(format!("created {marker}, so that every machine obeys git's ignore rules there"));
                     unscanned.insert(dir);
                 }
-            }
-            if !disk.is_dry_run && pairing.choices.direction != Direction::ReceiveOnly {
                 unscanned.extend(markers::create_in_projects(&scan, scope, &self.sources, disk));
             }
             for found in &moves {

@@ -32,7 +32,8 @@ pub struct Device {
     pub new_choice: Option<Choice>,
     /// The key that the configuration names at the next start.
     pub key_file: Option<PathBuf>,
-    pub gitignore: bool,
+    /// `--gitignore` or `--no-gitignore` at the next start.
+    pub gitignore: Option<bool>,
     kernel: Rc<Kernel>,
     process: Option<Process>,
 }
@@ -63,7 +64,7 @@ impl Device {
             link,
             new_choice,
             key_file: None,
-            gitignore: false,
+            gitignore: None,
             kernel,
             process: None,
         }
@@ -93,12 +94,13 @@ impl Device {
             init,
             once,
             dry_run: false,
-            gitignore: self.gitignore,
+            ends_gitignore: self.gitignore == Some(false),
             requests: Vec::new(),
             own_files: Box::new(move || OwnFiles(key_file.iter().map(|file| (file.clone(), Kind::Secret)).collect())),
             config_files: Vec::new(),
         };
         let mut pairing = Pairing::update(stored, options.init.as_deref(), &Access::default()).context("no pairing")?;
+        pairing.gitignore = self.gitignore.take().unwrap_or(pairing.gitignore);
         if let Some(choice) = self.new_choice.take() {
             choose(&mut pairing, &root, choice)?;
         }

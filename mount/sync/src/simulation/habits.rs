@@ -213,7 +213,7 @@ fn every_machine_obeys_gitignore_before_its_first_upload() {
         laptop.device = laptop.other_device(User::Alice);
         laptop.sh("mkdir -p work/deep; echo secret | tee work/env work/deep/env");
         assert_eq!(laptop.sync().await.named(), []);
-        laptop.sh("rm .kfsignore-git");
+        laptop.device.gitignore = Some(false);
         assert_eq!(laptop.sync().await.questions(), ["rule_ended: work/deep/env, work/env"]);
         let server = laptop.server().await;
         assert!(server.contains("reflog") && !server.contains("secret"), "{server}");

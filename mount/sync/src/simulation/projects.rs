@@ -5,6 +5,7 @@ use super::laptop::Laptop;
 use super::link::Gate;
 use super::script::{Answer, Choice, Command, DeviceSetup, User};
 use super::trace::sleep_ms;
+use crate::Pairing;
 
 const PROJECT: &str = "mkdir app; echo env >app/.gitignore; echo secret >app/env";
 
@@ -25,6 +26,73 @@ fn the_marker_follows_a_project_into_a_share() {
             assert!(!laptop.server().await.contains("secret"), "{moves}");
         });
     }
+}
+
+/// The folder is a subdirectory of a repository, so no marker in a `.git` covers it.
+#[test]
+fn a_folder_keeps_gits_rules_and_its_marker_when_git_cleans_it() {
+    for (choice, keeps_running) in [(Choice::Everything, false), (Choice::Everything, true), (Choice::SendOnly, false)]
+    {
+        Laptop::test(async |laptop| {
+            laptop
+                .sh("git init -q --template= ..; echo env >.gitignore; touch club/file; git add .; git commit -qm one");
+            laptop.device.gitignore = Some(true);
+            laptop.device.new_choice = Some(choice);
+            laptop.settle().await.unwrap();
+            if !keeps_running {
+                laptop.device.stop().await.unwrap();
+            }
+            laptop.sh("git clean -qfd; test ! -e .kfsignore-git; echo secret >env");
+            assert_eq!(laptop.sync().await.named(), []);
+            laptop.device = laptop.other_device(User::Alice);
+            laptop.sh("echo secret >env");
+            laptop.sync().await;
+            assert!(!laptop.server().await.contains("secret"));
+        });
+    }
+}
+
+#[test]
+fn only_the_flag_ends_the_rules_of_a_marker_that_another_machine_has_created() {
+    Laptop::test(async |laptop| {
+        laptop.sh(&format!("mkdir .kfsignore-git; {PROJECT}; git init -q --template= app; echo key >.gitignore"));
+        let mut other = laptop.other_device(User::Alice);
+        laptop.sync().await;
+        laptop.switch(&mut other);
+        laptop.sync().await;
+        laptop.device.gitignore = Some(false);
+        laptop.sync().await;
+        assert_eq!(laptop.sh("find . -name .kfsignore-git"), "");
+        laptop.switch(&mut other);
+        laptop.sh("echo secret >key");
+        assert_eq!(laptop.sync().await.questions(), [] as [&str; 0]);
+        laptop.sh("test -d .kfsignore-git");
+
+        for _ in 0..2 {
+            laptop.device.gitignore = Some(false);
+            laptop.sync().await;
+            laptop.switch(&mut other);
+        }
+        laptop.sh("echo public >work/key");
+        assert_eq!(laptop.sync().await.questions(), ["rule_ended: app/env, key"]);
+        let server = laptop.server().await;
+        assert!(server.contains("public") && !server.contains("secret") && !server.contains("ignore-git"), "{server}");
+    });
+}
+
+#[test]
+fn a_pairing_of_an_earlier_release_keeps_the_rules_of_a_cleaned_marker() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mkdir .kfsignore-git; echo env >.gitignore");
+        laptop.sync().await;
+        let mut pairing = Pairing::load(&laptop.device.root).unwrap().unwrap();
+        pairing.gitignore = false;
+        pairing.save(&laptop.device.root).unwrap();
+        laptop.sh("rmdir .kfsignore-git; echo secret >env");
+        assert_eq!(laptop.sync().await.named(), []);
+        laptop.sh("test -d .kfsignore-git");
+        assert!(!laptop.server().await.contains("secret"));
+    });
 }
 
 #[test]

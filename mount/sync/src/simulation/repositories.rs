@@ -305,16 +305,19 @@ fn git_lists_no_marker_in_a_folder_that_is_a_repository() {
         let mut other = laptop.other_device(User::Alice);
         for _ in 0..2 {
             laptop.sh("echo secret >env");
-            laptop.device.gitignore = true;
+            laptop.device.gitignore = Some(true);
             sync_quietly(laptop, false).await;
             assert!(!laptop.sh("git status --porcelain -uall").contains(".kfsignore-git"));
             laptop.switch(&mut other);
         }
-        // A machine that pairs only a subdirectory finds the marker in `.git`.
-        laptop.device.gitignore = false;
-        laptop.sh("rmdir .kfsignore-git");
+    });
+}
+
+#[test]
+fn a_subdirectory_that_is_paired_alone_finds_the_marker_in_its_repository() {
+    Laptop::test(async |laptop| {
+        laptop.sh("git init -q --template=; touch .git/.kfsignore-git");
         laptop.sync().await;
-        std::fs::remove_dir_all(&other.root).unwrap();
         laptop.device = laptop.other_device(User::Alice);
         laptop.device.remote_dir = "/Documents/work";
         laptop.sh("echo key >.gitignore; echo secret >key");
@@ -328,7 +331,7 @@ fn the_marker_of_an_earlier_release_is_no_conflict_and_can_be_replaced() {
     Laptop::test(async |laptop| {
         laptop.sh("touch .kfsignore-git; echo env >.gitignore; echo secret >env");
         let mut other = laptop.other_device(User::Alice);
-        other.gitignore = true;
+        other.gitignore = Some(true);
         for script in ["true", "echo secret >env", "rm .kfsignore-git; mkdir .kfsignore-git", "true", "true"] {
             laptop.sh(script);
             sync_quietly(laptop, false).await;

@@ -43,6 +43,9 @@ pub struct Pairing {
     pub bwlimit: Rate,
     #[serde(default)]
     pub syntax: Syntax,
+    /// Whether the folder obeys git's rules, even while its marker is missing.
+    #[serde(default)]
+    pub gitignore: bool,
     /// Whether a remote directory above the folder's had git's marker at the last full scan.
     #[serde(default)]
     pub(crate) is_below_git_marker: bool,
@@ -94,8 +97,8 @@ impl Pairing {
 
     /// Connection flags are remembered only with `--init`.
     pub fn with_flags_of(&self, stored: &Pairing) -> Pairing {
-        let Pairing { tag, account, fingerprint, machine, choices, bwlimit, .. } = self.clone();
-        Pairing { tag, account, fingerprint, machine, choices, bwlimit, ..stored.clone() }
+        let Pairing { tag, account, fingerprint, machine, choices, bwlimit, gitignore, .. } = self.clone();
+        Pairing { tag, account, fingerprint, machine, choices, bwlimit, gitignore, ..stored.clone() }
     }
 
     /// Gives a copy its own tag, or it would remove the original's uploads. On a cloned disk, only the machine differs.
@@ -109,7 +112,7 @@ impl Pairing {
     /// The rules above the folder's root.
     pub(crate) fn rules(&self) -> Rules {
         let mut rules = Rules::new(self.syntax);
-        rules.obeys_git = self.is_below_git_marker;
+        rules.obeys_git = self.gitignore || self.is_below_git_marker;
         rules
     }
 

@@ -4,21 +4,21 @@ use super::folder::Folder;
 use super::{ERROR_DELAY, Syncer, overlap};
 use crate::local::modes::{self, GROUP, OTHERS};
 use crate::local::{Disk, disk};
-use crate::model::{Direction, GIT_MARKER, NOTHING_TO_REVERT};
+use crate::model::{Direction, NOTHING_TO_REVERT};
 use crate::privacy::Withheld;
 use crate::remote::own_suspension;
 use crate::safety::is_copy;
+use crate::scan::markers;
 use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_engines::remote::place::{Place, SHARED, is_shared_copy};
 use kfs_engines::remote::{Remote, join, names, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
 use proto::Ino;
 use proto::message::{Attr, AttrChange, FileKind, Op, Upload};
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,15 +77,8 @@ pub async fn prepare<'a>(
     // A new folder's path is resolved only now.
     let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
     disk.is_dry_run = args.dry_run;
-    disk.assumes_git_marker = args.gitignore && args.dry_run;
-    if args.gitignore && !args.dry_run && !dir.join(GIT_MARKER).exists() {
-        // Git lists no empty directory. Earlier releases have created a file, with which a directory would conflict.
-        let synced = remote.find(&join(&pairing.remote, GIT_MARKER.as_ref())).await?;
-        match synced.is_some_and(|marker| marker.kind == FileKind::File) {
-            true => File::create_new(dir.join(GIT_MARKER)).map(drop),
-            false => std::fs::create_dir(dir.join(GIT_MARKER)),
-        }
-        .with_context(|| format!("cannot create {GIT_MARKER} in {}", shown(dir)))?;
+    if args.ends_gitignore {
+        markers::delete_all(&disk)?;
     }
     let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
     let is_copy = stored.is_some() && is_copy(&disk, &mut state)?;
