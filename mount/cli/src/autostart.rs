@@ -33,6 +33,9 @@ pub(super) enum Command {
         /// First pair DIR with this remote directory, as `kfs sync --init` does.
         #[arg(long, value_name = "REMOTE")]
         init: Option<OsString>,
+        /// Confirm that --init pairs a synced folder with another remote directory.
+        #[arg(short, long, requires = "init")]
+        yes: bool,
         /// Stop the sync, and remove its unit. The folder stays paired.
         #[arg(long, conflicts_with = "init")]
         remove: bool,
@@ -44,7 +47,7 @@ pub(super) fn run(command: &Command) -> Result<()> {
         Command::Mount { dir, remove: true, .. } => fstab::remove(dir),
         Command::Mount { dir, options, user, .. } => fstab::add(dir, options.as_deref(), user.clone()),
         Command::Sync { dir, remove: true, .. } => user_unit::remove(dir),
-        Command::Sync { dir, init, .. } => user_unit::add(dir, init.clone()),
+        Command::Sync { dir, init, yes, .. } => user_unit::add(dir, init.clone(), *yes),
     }
 }
 

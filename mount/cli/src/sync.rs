@@ -5,7 +5,7 @@ pub(super) mod folders;
 mod turn;
 
 use super::terminal::Terminal;
-use crate::location::{Intent, Location, from_root};
+use crate::location::{Intent, Location};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
@@ -33,6 +33,9 @@ pub(super) struct SyncArgs {
     /// Pair DIR with this remote directory; DIR remembers the connection flags. A new pair is merged, deleting nothing.
     #[arg(long, value_name = "REMOTE")]
     init: Option<OsString>,
+    /// Confirm that --init pairs a synced folder with another remote directory.
+    #[arg(short, long, requires = "init")]
+    yes: bool,
     /// Exit when both sides agree.
     #[arg(long)]
     once: bool,
@@ -116,8 +119,8 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
 }
 
 /// `kfs sync DIR --init REMOTE --once`.
-pub(super) fn pair(dir: PathBuf, remote: OsString) -> Result<()> {
-    sync(&SyncArgs { dir, init: Some(remote), once: true, ..SyncArgs::default() }, None)
+pub(super) fn pair(dir: PathBuf, remote: OsString, yes: bool) -> Result<()> {
+    sync(&SyncArgs { dir, init: Some(remote), yes, once: true, ..SyncArgs::default() }, None)
 }
 
 /// `kfs sync DIR --once`.
@@ -156,21 +159,11 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     }
     let location = Location::of_files(&args.access, args.init.as_slice(), Intent::Select)?;
     let init = location.paths().first().cloned();
-    if let Some((old, new)) = stored.as_ref().zip(init.as_ref())
-        && from_root(&old.remote) != from_root(new)
-    {
-        kfs_base::errln!(
-            "kfs: {} was paired with {}, and is merged with {}",
-            shown(&dir),
-            shown(&old.remote),
-            shown(new)
-        );
-    }
     let mut pairing = Pairing::update(stored, init.as_deref(), &args.access).with_context(|| {
         format!("{} is not a synced folder; mount its disk, or pair it with --init REMOTE", shown(&dir))
     })?;
     args.choices.apply(&dir, &mut pairing)?;
-    let monitor = Arc::new(Monitor::new(&dir, &pairing, Arc::new(Terminal::default())));
+    let monitor = Arc::new(Monitor::new(&dir, &pairing, Arc::new(Terminal::default().with_yes(args.yes))));
     monitor.events.push(|queue| queue.requests.extend(&requests));
     answer.enqueue(&monitor);
     let turn = flush_deadline.is_none().then(|| Turn::wait(&dir, None)).transpose()?;

@@ -199,6 +199,8 @@ test_sync_guide() {
     grep -F "\"$(command -v kfs)\" sync \"$HOME/Documents\"" .config/systemd/user/kfs-sync@*
     long=$(printf 'я%.0s' {1..70})/'100% $HOME'
     kfs autostart sync "$long" --init /long
+    if kfs autostart sync "$long" --init /other </dev/null; then exit 1; fi
+    kfs autostart sync "$long" --init /other --yes
     grep -F '/100%% $$HOME"' .config/systemd/user/kfs-sync-*.service
     for dir in "$long" Documents; do kfs autostart sync "$dir" --remove; done
     [[ $(grep -c disable called) = 2 && -z $(ls .config/systemd/user) ]]

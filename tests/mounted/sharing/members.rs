@@ -122,8 +122,9 @@ fn a_share_that_was_created_again_waits_for_its_fingerprint() {
         owner.run(&format!("kfs unshare team comparer >&2; rm team/*; kfs unshare --delete team >&2; {share}"), &[]);
     let body = r#"team=Shared/recreator/team; fails 'has changed' login kfs ls /$team; kfs shares 2>&1 | grep 'has changed'
         fails 'does not match' kfs share --accept $team --fingerprint $1
-        rm -r $T/kfs/known-keys; fails 'has changed' login kfs sync copy --init /$team --once
-        kfs share --accept $team --fingerprint $2; login kfs sync copy --init /$team --once
+        rm -r $T/kfs/known-keys; fails 'add --yes' login kfs sync copy --init /$team --once
+        fails 'has changed' login kfs sync copy --init /$team --once --yes
+        kfs share --accept $team --fingerprint $2; login kfs sync copy --init /$team --once --yes
         soon "test \$(ls $team | wc -l) = \$(ls $T/copy | wc -l)""#;
     member.run(body, &[first.trim(), second.trim()].map(Path::new));
 }

@@ -165,6 +165,32 @@ fn a_folder_follows_the_rename_of_a_directory_above_its_share() {
 }
 
 #[test]
+fn pairing_a_folder_with_another_directory_needs_consent() {
+    let (owner, _member, _) = with_share("sync-repair");
+    owner.sh("mkdir b; touch b/private");
+    owner.output("sync b --once --init /docs");
+    for other in ["/s/team", "/s/team/new", "/new"] {
+        owner.fails(&format!("sync b --once --init {other}"), "add --yes");
+    }
+    assert!(owner.output("sync b --dry-run --init /s/team").contains("private"));
+    assert_eq!(owner.output("ls /s/team"), "1\n2\n");
+    assert_eq!(owner.status("b")["remote"], "/docs");
+
+    // Another spelling, a new name and a private replacement publish nothing.
+    for words in ["sync b --once --init docs/", "mv /docs /papers", "sync b --once --init /papers", "rm -r /papers"] {
+        owner.output(words);
+    }
+    owner.output("sync b --once --init /papers");
+    assert_eq!(owner.output("ls /papers"), "private\n");
+
+    owner.output("rm -r /papers");
+    owner.output("mv /s/team /papers");
+    owner.fails("sync b --once --init /papers", "add --yes");
+    owner.output("sync b --once --init /papers --yes");
+    assert_eq!(owner.output("ls /papers"), "1\n2\nprivate\n");
+}
+
+#[test]
 fn questions_are_answered_by_path() {
     let user = User::add(shared(), "sync-answers");
     user.sh("mkdir -p a/done; echo '*.key' >a/.kfsignore; echo '*' >a/done/.kfsignore; touch a/{other,1.key,2.key}; seq 9 >a/file");

@@ -26,11 +26,11 @@ struct Unit {
 }
 
 /// `init` is the remote directory to pair the folder with first.
-pub fn add(dir: &Path, init: Option<OsString>) -> Result<()> {
+pub fn add(dir: &Path, init: Option<OsString>, has_yes: bool) -> Result<()> {
     let unit = Unit::of(dir)?;
     unit.while_stopped(|| {
         if let Some(remote) = init {
-            crate::sync::pair(dir.to_owned(), remote)?;
+            crate::sync::pair(dir.to_owned(), remote, has_yes)?;
         }
         check_login(dir)?;
         unit.write()

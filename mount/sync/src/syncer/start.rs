@@ -12,7 +12,8 @@ use crate::scan::markers;
 use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use kfs_base::consent::ADD_YES;
 use kfs_base::escape::shown;
 use kfs_engines::remote::place::{Place, SHARED, is_shared_copy};
 use kfs_engines::remote::{Remote, join, names, umask};
@@ -68,11 +69,29 @@ pub async fn prepare<'a>(
         if receives(&pairing) && !stored.as_ref().is_some_and(receives) {
             Folder::check_filesystem(dir)?;
         }
-        if args.init.is_some() && root.is_none() {
-            remote.mkdir(&pairing.remote, true, (local_mode(dir, dir.metadata()?.mode())? | 0o700) & !umask()).await?;
-            monitor.reporter.notice(format!("created the remote directory {}", shown(&pairing.remote)));
-            root = remote.find(&pairing.remote).await?;
+    }
+    let mut state = State::open(folder.as_ref().map(Folder::state_file))?;
+    if args.init.is_some()
+        && let Some(stored) = &stored
+        && !is_same_remote(home, stored, state.meta().root, &pairing, &remote, root.as_ref()).await?
+    {
+        let old = if stored.remote == pairing.remote {
+            "another directory of the same path".to_owned()
+        } else {
+            shown(&stored.remote)
+        };
+        let effect =
+            format!("{} is paired with {old}, and this merges its files with {}", shown(dir), shown(&pairing.remote));
+        if args.dry_run {
+            monitor.reporter.notice(format!("a real run needs consent: {effect}"));
+        } else {
+            monitor.reporter.confirm(effect, ADD_YES).await.context("nothing was changed")?;
         }
+    }
+    if !args.dry_run && args.init.is_some() && root.is_none() {
+        remote.mkdir(&pairing.remote, true, (local_mode(dir, dir.metadata()?.mode())? | 0o700) & !umask()).await?;
+        monitor.reporter.notice(format!("created the remote directory {}", shown(&pairing.remote)));
+        root = remote.find(&pairing.remote).await?;
     }
     // A new folder's path is resolved only now.
     let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
@@ -80,7 +99,7 @@ pub async fn prepare<'a>(
     if args.ends_gitignore {
         markers::delete_all(&disk)?;
     }
-    let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
+    let ino = root.as_ref().map(|attr| attr.ino);
     let is_copy = stored.is_some() && is_copy(&disk, &mut state)?;
     if is_copy {
         monitor
@@ -132,6 +151,26 @@ pub async fn prepare<'a>(
         state.change_meta(|meta| meta.identity = Some(identity))?;
     }
     Syncer::new(args, disk, pairing, &remote, state, merge, Arc::clone(monitor)).await
+}
+
+/// Whether `new` names the directory of `old`, or one that has replaced it and is no more public. `remote` holds `new`.
+async fn is_same_remote(
+    home: &Remote,
+    old: &Pairing,
+    old_root: Option<Ino>,
+    new: &Pairing,
+    remote: &Remote,
+    new_root: Option<&Attr>,
+) -> Result<bool> {
+    let namespace = remote.client.namespace();
+    let is_same_account = old.fingerprint.is_none() || old.fingerprint == new.fingerprint;
+    if old_root.is_some() && old_root == new_root.map(|attr| attr.ino) {
+        // Inode numbers repeat in other clusters.
+        return Ok(is_same_account || namespace.is_share() && old.may_share_cluster(new));
+    }
+    let is_other_share = namespace.is_share() && old_root.is_some_and(|root| root.namespace() != namespace);
+    let is_replacement = names(&old.remote)? == names(&new.remote)? && !is_other_share;
+    Ok(is_same_account && (is_replacement || is_shared_as(home, old_root, new_root).await?))
 }
 
 /// Whether `new` has replaced the directory `old` because that, or one above it, was shared.
