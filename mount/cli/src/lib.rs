@@ -119,6 +119,7 @@ pub fn main() -> ExitCode {
     // SAFETY: every command loads its configuration before it starts a thread that calls a C library.
     unsafe { kfs_config::ticket_cache::enable() };
     kfs_config::enable_reloading();
+    kfs_sys::signals::survive_file_size_limit();
     let args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().map(Path::new).and_then(Path::file_name);
     let is_kfs = name.is_some_and(|name| name == "kfs") && kfs_sys::helper::called_as(&args).is_none();

@@ -63,6 +63,16 @@ impl Signals {
     }
 }
 
+/// Makes a write beyond `ulimit -f` fail with `EFBIG` instead of killing the process. Caches and the journal then
+/// behave as on a full disk.
+pub fn survive_file_size_limit() {
+    extern "C" fn do_nothing(_: libc::c_int) {}
+    if !is_ignored(libc::SIGXFSZ) {
+        // SAFETY: the handler does nothing. Unlike `SIG_IGN`, it is not inherited by the programs that kfs starts.
+        unsafe { libc::signal(libc::SIGXFSZ, do_nothing as *const () as libc::sighandler_t) };
+    }
+}
+
 /// Whether the signal is ignored, which a process inherits from its parent.
 pub(super) fn is_ignored(signal: libc::c_int) -> bool {
     // SAFETY: this only reads the action, and a zeroed `sigaction` is valid.

@@ -2,12 +2,14 @@
 
 use crate::storage::disk_full::small_disk;
 use crate::{mounted, shared};
-use harness::cluster::is_root;
+use harness::cluster::{Invocation, is_root};
 use harness::tree::Random;
 use harness::{Mount, Scratch, run};
+use rustix::process::{Resource, Rlimit, setrlimit};
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -36,6 +38,38 @@ fn downloaded(mount: &Mount) -> u64 {
 fn files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+#[test]
+fn a_file_size_limit_kills_neither_a_mount_nor_a_command() {
+    let scratch = Scratch::new("fsize");
+    let disk = if is_root() { small_disk(shared(), "fsize-disk", "64m") } else { scratch.path().to_path_buf() };
+    let user = "fsize";
+    shared().user_add(user).unwrap();
+    let limited = |mut invocation: Invocation| {
+        let limit = Rlimit { current: Some(100_000), maximum: Some(100_000) };
+        // SAFETY: the closure only makes a system call.
+        unsafe { invocation.command.pre_exec(move || Ok(setrlimit(Resource::Fsize, limit)?)) };
+        invocation
+    };
+    let dir = shared().mountpoint().unwrap();
+    let options = format!("cache_dir={}", disk.join("cache").display());
+    let mount = Mount::start(limited(shared().mount_command(user, &options, &dir)), dir).unwrap();
+    make(&mount);
+    assert_all_readable(&mount);
+    let other = shared().mount(user).unwrap();
+    let content = Random::new(0).bytes(1 << 20);
+    fs::write(other.join("uncached"), &content).unwrap();
+    assert!(fs::read(mount.join("uncached")).unwrap() == content);
+    run::wait_for("the cache to report the limit", WAIT, || {
+        shared().mount_status(&mount).unwrap()["tier"]["broken"].as_str().map(drop)
+    })
+    .unwrap();
+
+    let get = limited(shared().kfs(user, &["get", "/large"]).arg(scratch.join("large")));
+    let error = get.refused(1).unwrap();
+    assert!(error.contains("too large"), "{error}");
+    mount.unmount().unwrap();
 }
 
 #[test]

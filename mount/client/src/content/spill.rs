@@ -9,6 +9,7 @@ use foldhash::HashMap;
 use kfs_base::mutex::lock;
 use proto::chunk::ChunkName;
 use rustix::fs::{Mode, OFlags};
+use rustix::process::{Resource, getrlimit};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -75,6 +76,10 @@ impl Spill {
     }
 
     fn write(&self, offset: u64, sealed: &[u8]) -> io::Result<()> {
+        // A write beyond `ulimit -f` raises SIGXFSZ, which kills a program that uses the library.
+        if getrlimit(Resource::Fsize).current.is_some_and(|limit| offset + sealed.len() as u64 > limit) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC;
         let file = self.file.get_or_init(|| Ok(rustix::fs::open(DIRECTORY, flags, Mode::RUSR | Mode::WUSR)?.into()));
         let file = file.as_ref().map_err(io::Error::kind)?;
@@ -83,5 +88,21 @@ impl Spill {
             return Err(io::ErrorKind::StorageFull.into());
         }
         file.write_all_at(sealed, offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::process::{Rlimit, setrlimit};
+
+    #[test]
+    fn nothing_is_written_beyond_the_file_size_limit() {
+        const LIMIT_BYTES: u64 = 1 << 30;
+        let before = getrlimit(Resource::Fsize);
+        setrlimit(Resource::Fsize, Rlimit { current: Some(LIMIT_BYTES), ..before }).unwrap();
+        let written = Spill::default().write(LIMIT_BYTES - 1, b"ab");
+        setrlimit(Resource::Fsize, before).unwrap();
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::FileTooLarge);
     }
 }
