@@ -33,6 +33,7 @@ mod retained;
 mod round_trips;
 mod send;
 mod server_queue;
+mod sizes;
 mod status;
 mod window;
 mod withdraw;
@@ -64,6 +65,7 @@ use queue::Queue;
 use renewals::Renewals;
 use retained::Retained;
 use server_queue::ServerQueue;
+use sizes::FileSizes;
 use status::Status;
 use std::sync::Arc;
 use window::Window;
@@ -145,6 +147,7 @@ pub(crate) struct Core<W> {
     close_reports: CloseReports,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
+    pub sizes: FileSizes,
     /// `None` until the session's first reply.
     pub round_trips: Option<RoundTrips>,
     /// See [`super::Requests::skip_recalls`].
@@ -176,6 +179,7 @@ impl<W: Waiter> Core<W> {
             close_reports: CloseReports::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
+            sizes: FileSizes::default(),
             round_trips: None,
             skips_recalls: false,
             lender: None,

@@ -299,6 +299,10 @@ impl Session {
         self.run_step(|state, now_ms, _| state.inodes.open(&mut state.core, now_ms, ino));
     }
 
+    pub fn follow_size(&self, ino: Ino, size: u64) {
+        self.state().core.sizes.opened_to_write(ino, size);
+    }
+
     pub fn set_closed(&self, ino: Ino) {
         let has_quota = self.has_quota();
         self.run_step(|state, now_ms, _| state.inodes.close(&mut state.core, now_ms, has_quota, ino));

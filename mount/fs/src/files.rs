@@ -29,6 +29,7 @@ use crate::stats::{Caller, Stat, Stats};
 use crate::volume::Volume;
 use crate::write::{FileHandle, Writer};
 use kfs_client::WaitLimit;
+use proto::Ino;
 use proto::message::FileKind;
 use std::pin::pin;
 use std::sync::Arc;
@@ -164,6 +165,7 @@ impl Files {
         {
             handle.keep_write_access(self.context.client().handles().write_access(handle.ino()));
             handle.set_writable();
+            self.context.client().handles().follow_size(handle.ino(), self.acknowledged_size(handle.ino()));
             if flags & libc::O_ACCMODE == libc::O_RDWR {
                 handle.file().set_mappable();
             }
@@ -214,6 +216,14 @@ impl Files {
 
     pub(crate) fn has_handles(&self) -> bool {
         !self.handles.is_empty()
+    }
+
+    /// The cached size, or 0 if that may include a change which the server lacks.
+    fn acknowledged_size(&self, ino: Ino) -> u64 {
+        if self.changes.last_extent_change(ino).is_some() {
+            return 0;
+        }
+        self.meta.cache().last_attr(ino).map_or(0, |attr| attr.size)
     }
 
     fn add_handle(&self, handle: FileHandle) -> u64 {

@@ -11,7 +11,7 @@ use super::{Action, Core, Entry, Waiter};
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{Query, Report};
-use proto::message::{Ended, Op, Outcome, Reply, SessionOp};
+use proto::message::{Ended, Op, Outcome, Refusal, Reply, SessionOp};
 use proto::{NotificationNo, Position};
 
 impl<W: Waiter> Core<W> {
@@ -43,7 +43,8 @@ impl<W: Waiter> Core<W> {
         if !entry.is_retained(outcome) {
             return self.note_released(entry);
         }
-        self.retained.add(now_ms, entry.replay_copy(now_ms, outcome), at);
+        let size_before = self.sizes.before(&entry.op, outcome);
+        self.retained.add(now_ms, Entry { size_before, ..entry.replay_copy(now_ms, outcome) }, at);
         self.schedule_query();
     }
 
@@ -91,7 +92,31 @@ impl<W: Waiter> Core<W> {
         self.finish_executed(now_ms, at, ended, out);
         let lost = self.retained.take_lost(now_ms, at, ended, out);
         self.queue.replay(lost, out);
+        // A state that may be an old copy skips epoch numbers.
+        if at.epoch.0.saturating_sub(self.lifecycle.opened_at().epoch.0) > 1 {
+            self.sizes.restored(self.queue.entries());
+        }
         self.alarm.wake_at(self.retained.query_due_ms());
+    }
+
+    pub(super) fn measure_next(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if let Some(entry) = self.sizes.next_query(now_ms) {
+            self.send_entry(now_ms, entry, out);
+        }
+    }
+
+    /// Rejects the writes to a file that a restore has shortened.
+    pub(super) fn on_size_reply(&mut self, now_ms: u64, reply: &Reply, out: &mut Vec<Action<W>>) {
+        let shortened = match &reply.result {
+            Ok(Outcome::Entry(attr)) => self.sizes.measured(Some(attr)),
+            Err(Refusal::Again) => None,
+            _ => self.sizes.measured(None),
+        };
+        if let Some(ino) = shortened {
+            self.incomplete.add(ino);
+            self.queue.reject_writes(&self.incomplete);
+        }
+        self.measure_next(now_ms, out);
     }
 
     /// Completes the waiting changes that a session before the last one has executed after all.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
     AccountRequest, Acked, Assumptions, Attr, BatchedChange, Extension, FeedRequest, HistoryRequest, Lease, Op,
-    Outcome, Overwrite, Preflight, Relocate, Request, SessionOp, Upload,
+    Outcome, Overwrite, Preflight, Relocate, Request, SessionOp, Upload, View,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -66,6 +66,8 @@ pub(crate) struct Entry<W> {
     pub attempts: Attempts,
     /// A server had acknowledged the change before.
     pub is_replay: bool,
+    /// For a retained change to an open file, the size that the file had before.
+    pub size_before: Option<u64>,
     /// The caller waits for the reply. Until that arrives, the next mount must not replay the change.
     pub is_provisional: bool,
     /// The caller got an error, so the change is never sent again.
@@ -103,6 +105,7 @@ impl<W> Entry<W> {
             lender: None,
             attempts: Attempts::default(),
             is_replay: false,
+            size_before: None,
             is_provisional: false,
             is_withdrawn: false,
             first_order: 0,
@@ -244,6 +247,10 @@ impl<W> Entry<W> {
 
     pub(super) fn is_close_report(&self) -> bool {
         matches!(self.extension.as_deref(), Some(Extension::Feed(FeedRequest::Writing { .. })))
+    }
+
+    pub(super) fn is_size_query(&self) -> bool {
+        self.waiter.is_none() && matches!(self.op, Op::View(View::Getattr { .. }))
     }
 
     pub(super) fn is_reclaim(&self) -> bool {

@@ -25,7 +25,7 @@ pub(crate) struct IncompleteFiles {
 
 impl IncompleteFiles {
     pub fn rejects(&self, op: &Op) -> bool {
-        written_file(op).is_some_and(|ino| self.incomplete.contains(&ino))
+        filled_file(op).is_some_and(|ino| self.incomplete.contains(&ino))
     }
 
     /// Allows writes to a file again. Call this when its first handle is opened.
@@ -76,6 +76,14 @@ pub(crate) fn written_file(op: &Op) -> Option<Ino> {
     match op {
         Op::Upload(Upload::Write { ino, .. }) => Some(*ino),
         _ => None,
+    }
+}
+
+/// The file in which a change can leave a hole before its own offset.
+pub(super) fn filled_file(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Upload(Upload::Clone { to: ino, .. } | Upload::Fallocate { ino, .. }) => Some(*ino),
+        _ => written_file(op),
     }
 }
 

@@ -196,18 +196,23 @@ impl<W: Waiter> Queue<W> {
     }
 
     /// Carries the requests over to a new session. The server must not be told to forget the `needed` sessions.
-    pub fn begin_session(&mut self, needed: &BTreeSet<SessionId>, incomplete: &IncompleteFiles) {
+    pub fn begin_session(&mut self, needed: &BTreeSet<SessionId>) {
         for entry in &mut self.waiting {
             if let Op::Session(SessionOp::Forget { ended }) = &mut entry.op {
                 ended.retain(|session| !needed.contains(session));
-            } else if incomplete.rejects(&entry.op) {
-                entry.only_in = Some(NO_SESSION);
             }
             // The delegations under which changes were completed have ended with their session.
             (entry.local, entry.is_carried_over) = (false, true);
         }
         self.waiting.retain(|entry| !is_control(&entry.op));
         (self.server_awaits, self.last_locked) = (0, None);
+    }
+
+    /// Makes the queued writes to incomplete files fail instead of being sent.
+    pub fn reject_writes(&mut self, incomplete: &IncompleteFiles) {
+        for entry in self.waiting.iter_mut().filter(|entry| incomplete.rejects(&entry.op)) {
+            entry.only_in = Some(NO_SESSION);
+        }
     }
 
     pub fn last_order(&self) -> u64 {

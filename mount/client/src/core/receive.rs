@@ -69,6 +69,7 @@ impl<W: Waiter> Core<W> {
                 self.locks.reclaimed(&entry, &reply, &payload, out);
                 self.reclaim_next(now_ms, out);
             }
+            _ if entry.is_size_query() => self.on_size_reply(now_ms, &reply, out),
             Ok(Outcome::Waiting) => {
                 let is_withdrawn = entry.is_withdrawn;
                 self.server_queue.insert(self.session(), number, entry);
@@ -253,6 +254,7 @@ impl<W: Waiter> Core<W> {
             let at = Position { index: at.index + u32::from(number), ..at };
             if let Ok(outcome) = &result {
                 self.retain(now_ms, &entry, outcome, at);
+                self.sizes.note_reply(&entry, outcome);
             }
             let (granted, continued) = (granted.clone(), continued.clone());
             let payload = payload.clone();

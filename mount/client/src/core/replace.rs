@@ -91,11 +91,13 @@ impl<W: Waiter> Core<W> {
         self.lifecycle.opened(reply.at);
         out.push(Action::Opened { ended, limited });
         self.begin_reclaim(now_ms, out);
+        self.measure_next(now_ms, out);
         self.send_ready(now_ms, out);
     }
 
     fn begin_session(&mut self, now_ms: u64) {
-        self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
+        self.queue.begin_session(&self.retained.sessions());
+        self.queue.reject_writes(&self.incomplete);
         self.server_queue.begin_session();
         self.grants.begin_session(&self.queue);
         self.notifications.begin_session(now_ms, self.queue.last_order());
@@ -120,7 +122,7 @@ impl<W: Waiter> Core<W> {
         unfinished.extend(self.server_queue.take());
         for (number, entry) in unfinished {
             match results.remove(&number) {
-                _ if is_control(&entry.op) || entry.is_reclaim() => {}
+                _ if is_control(&entry.op) || entry.is_reclaim() || entry.is_size_query() => {}
                 // The reclaim decides which locks the new session holds.
                 _ if matches!(entry.op, Op::Lock(_)) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });

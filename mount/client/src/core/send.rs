@@ -111,6 +111,7 @@ impl<W: Waiter> Core<W> {
         // open it.
         while (self.is_live() || self.lifecycle.is_opening_eagerly() && self.queue.front().is_some_and(is_plain_read))
             && !self.is_reclaiming()
+            && !self.sizes.is_measuring()
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
             && !self.server_queue.pauses_replay(self.queue.front())
             && !self.waits_for_disk()

@@ -27,6 +27,11 @@ impl Handles {
         self.session.set_open(ino);
     }
 
+    /// Makes writes to an open file fail if a restore shortens it. `size` is what the server has last reported.
+    pub fn follow_size(&self, ino: Ino, size: u64) {
+        self.session.follow_size(ino, size);
+    }
+
     /// Counts a closed handle. Closing the last handle of an unlinked inode releases the inode.
     pub fn set_closed(&self, ino: Ino) {
         self.session.set_closed(ino);

@@ -41,6 +41,7 @@ impl OpenInodes {
         if *handles == 0 {
             self.handles.remove(&ino);
             core.incomplete.closed(ino);
+            core.sizes.closed(ino);
             core.set_open_inodes(now_ms, self.handles.len());
             if self.unlinked.remove(&ino) {
                 self.unlinked(now_ms, has_quota, ino);

@@ -123,6 +123,7 @@ impl Session {
     /// Whether the delegation still covers the request. This needs the lock, or a recall could be confirmed first.
     pub(super) fn is_covered(&self, state: &mut State, used: &UsedDelegations, op: &Op) -> bool {
         let may_be_refused = op.adds_unreserved_metadata() && state.core.retained.is_server_full();
+        let may_be_refused = may_be_refused || state.core.incomplete.rejects(op);
         used.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_queue_behind(op)
     }
 

@@ -234,10 +234,7 @@ fn writes_fail_after_an_earlier_write_is_lost_with_the_servers_disk() {
 /// Kills the mount, restores the backup, and mounts again.
 async fn restore_under(script: &mut Script, killed: Mount, backup: Backup) -> Mount {
     drop(killed);
-    script.restore(backup);
-    // After this kind of loss the epoch is forced, and so is numbered as after a restore.
-    script.lose(Lost::Expired);
-    script.recover().await;
+    restore(script, backup).await;
     script.mount(0, journaled).await
 }
 
@@ -288,6 +285,64 @@ fn a_journal_continues_a_restored_file_that_lacks_nothing() {
         write(&mount, handle, 8, b"tail").await.expect("writes");
         let _mount = restore_under(script, mount, backup).await;
         assert_eq!(read_back(script).await.expect("reads"), "headbodytail");
+        assert_eq!(conflicts(script), 0);
+    });
+}
+
+async fn restore(script: &mut Script, backup: Backup) {
+    script.restore(backup);
+    // After this kind of loss the epoch is forced, and so is numbered as after a restore.
+    script.lose(Lost::Expired);
+    script.recover().await;
+}
+
+async fn open_to_write(mount: &Mount) -> u64 {
+    let handle = open(mount, false).await;
+    mount.fs.files().note_access_mode(handle, libc::O_WRONLY);
+    handle
+}
+
+#[test]
+fn a_running_mount_does_not_continue_a_file_that_a_restore_has_shortened() {
+    for (opens_first, writes_before) in [(false, false), (false, true), (true, false), (true, true)] {
+        Script::run(async |script| {
+            let (other, others_handle, backup) = backed_up(script, b"head").await;
+            let mount = script.mount(1, journaled).await;
+            let early = if opens_first { Some(open_to_write(&mount).await) } else { None };
+            write(&other, others_handle, 4, b"body").await.expect("writes");
+            sleep(Duration::from_secs(30)).await;
+            let handle = match early {
+                Some(handle) => handle,
+                None => open_to_write(&mount).await,
+            };
+            if writes_before {
+                write(&mount, handle, 8, b"tail").await.expect("writes");
+            } else {
+                assert_eq!(mount.fs.files().read(handle, 0, 100, &wait_limit()).await.expect("reads"), "headbody");
+            }
+            restore(script, backup).await;
+            let case = format!("opens first: {opens_first}, writes before: {writes_before}");
+            assert!(write(&mount, handle, 8, b"more").await.is_err(), "{case}");
+            let copied = mount.fs.files().copy_range((handle, 0), (handle, 8), 4, &wait_limit()).await;
+            assert!(copied.is_err(), "{case}");
+            assert_eq!(read_back(script).await.expect("reads"), "head", "{case}");
+
+            mount.fs.files().release(handle).expect("closes");
+            write(&mount, open_to_write(&mount).await, 4, b"new").await.expect("writes after a reopen");
+            assert_eq!(read_back(script).await.expect("reads"), "headnew", "{case}");
+        });
+    }
+}
+
+#[test]
+fn a_running_mount_continues_a_restored_file_that_lacks_nothing() {
+    Script::run(async |script| {
+        let (mount, _, backup) = backed_up(script, b"head").await;
+        let handle = open_to_write(&mount).await;
+        write(&mount, handle, 6, b"hole").await.expect("writes");
+        restore(script, backup).await;
+        write(&mount, handle, 11, b"tail").await.expect("writes");
+        assert_eq!(read_back(script).await.expect("reads"), "head\0\0hole\0tail");
         assert_eq!(conflicts(script), 0);
     });
 }
