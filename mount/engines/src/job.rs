@@ -149,6 +149,11 @@ pub trait Carrier {
         0
     }
 
+    /// False if a failed copy has used up a part of its source.
+    fn can_repeat(&self, _step: &Step) -> bool {
+        true
+    }
+
     /// Words the failure of an entry for this kind of job.
     fn explain(&self, error: Error) -> Error {
         error

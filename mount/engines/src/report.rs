@@ -50,8 +50,11 @@ impl Work {
 
 /// The context of a failure whose source was removed after it was listed.
 #[derive(Debug, thiserror::Error)]
-#[error("{} has vanished", shown(.0))]
-pub struct Vanished(pub PathBuf);
+#[error("{} has vanished", shown(.path))]
+pub struct Vanished {
+    pub path: PathBuf,
+    pub is_dir: bool,
+}
 
 /// Lets a command continue after a path has failed. The last failure becomes its result, and the others are reported.
 pub struct Failures<'a> {
@@ -84,8 +87,9 @@ impl<'a> Failures<'a> {
     }
 
     pub fn add(&self, error: Error) {
-        let vanished = error.downcast_ref().and_then(|Vanished(path)| path.file_name());
-        if vanished.is_some_and(|name| is_short_lived(name.as_bytes())) {
+        if let Some(Vanished { path, is_dir: false }) = error.downcast_ref()
+            && is_short_lived(path.file_name().unwrap_or_default().as_bytes())
+        {
             return;
         }
         self.is_serious.update(|is_serious| is_serious || !error.is::<Vanished>());

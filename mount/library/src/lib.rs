@@ -153,9 +153,9 @@ impl Kfs {
         reader::ensure_file(&source)?;
         self.connection.run(to, async |home| {
             let place = writer::find_place(home, to).await?;
-            let target = writer::target_at(&place, to, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
             let (namespace, progress) = (self.connection.namespace(&place.tree), ProgressBar::hidden());
             let copy = async |source: &Entry| {
+                let target = writer::target_at(&place, to, remote_mode(&source.attr) & !umask(), Overwrite::Always)?;
                 namespace.durably(Box::pin(namespace.uploader.copy(source, &target, &progress))).await
             };
             match copy(&source).await {

@@ -33,6 +33,11 @@ fn a_file_is_replaced_at_a_full_quota_unless_it_grows() {
 }
 
 #[test]
+fn a_mirror_replaces_all_files_of_a_full_share() {
+    follow("full_mirror");
+}
+
+#[test]
 #[cfg_attr(unprivileged, ignore = "needs root to mount exFAT")]
 fn a_mirror_to_exfat_keeps_respelled_entries_and_names_clashes() {
     follow("exfat");

@@ -136,6 +136,19 @@ test_full_replace() {
     replace_in ''
 }
 
+test_full_mirror() {
+    add_member
+    mkdir src
+    k mkdir /team
+    k share /team "$user-2"
+    for night in first second; do
+        for file in src/{1..12}; do noise 600K >"$file"; done
+        k put -rT --delete src /team
+        [[ $night = second ]] || k share /team --limit 7200K
+    done
+    k compare src /team
+}
+
 test_exfat() {
     truncate -s 32M image
     mkfs.exfat image
@@ -155,6 +168,7 @@ test_exfat() {
 
     for name in Readme readme; do echo $name | k put - /music/$name; done
     for _ in first second; do
+        fails 'cannot tell that name from' k get /music/{Readme,readme} stick/
         fails 'cannot tell that name from' mirror
         grep -xi readme stick/music/readme
     done
@@ -221,12 +235,13 @@ test_marker() {
 
 test_empty_dirs() {
     files outbox/{done/deep/f,kept/.partial}
-    mkdir outbox/empty
+    mkdir -p outbox/{empty/deep,hidden/.keep}
     k put -rT --move --delete-empty-dirs --min-age 1h outbox /inbox
     k put -rT --move --delete-empty-dirs --dry-run outbox /inbox
     test -d outbox/empty
     k put -rT --move --delete-empty-dirs --exclude '.*' outbox /inbox
-    same "$(find outbox | sort | xargs), $(fetch /inbox)" 'outbox outbox/kept outbox/kept/.partial, done/deep/f'
+    same "$(find outbox | sort | xargs), $(fetch /inbox)" \
+        'outbox outbox/hidden outbox/hidden/.keep outbox/kept outbox/kept/.partial, done/deep/f'
 }
 
 test_into_itself() {

@@ -64,13 +64,15 @@ fn fate(search: &Search<'_>, start: &Entry, Extra { path, node, .. }: Extra<'_>)
     if depth > 0 && (!search.descends(depth - 1) || is_moved(name) || is_generated(name)) {
         return Fate::Spare;
     }
-    let attr = match node {
-        Node::Folder(child) => &child.closed_attr(),
-        _ => &node.entry().expect("a search is remote").attr,
-    };
+    if matches!(node, Node::Folder(_)) {
+        // The job asks again once it has opened the folder.
+        return Fate::Search;
+    }
+    let Entry { tree, attr, .. } = node.entry().expect("a search is remote");
     let is_dir = attr.kind == FileKind::Dir;
-    // The removal keeps a directory unless all its entries go.
-    let is_match = search.accepts(path.as_os_str(), attr, depth, is_dir || is_empty_file(attr));
+    // The removal keeps a directory unless all its entries go. A share is never a leftover.
+    let may_be_empty = if is_dir { attr.ino != tree.root } else { is_empty_file(attr) };
+    let is_match = search.accepts(path.as_os_str(), attr, depth, may_be_empty);
     // As in find(1), the working directory stays.
     if is_match && !is_dot(&search.spellings.of(path.as_os_str())) {
         Fate::Delete

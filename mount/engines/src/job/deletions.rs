@@ -3,7 +3,7 @@
 //! The server keeps a shared folder that has members. A job that meets one in its tree deletes nothing in it either:
 //! whoever removes a directory may not know that others work below it. A folder that the command names is emptied.
 
-use super::plan::{self, Kept};
+use super::plan::{self, Action, Kept};
 use super::{Node, Step};
 use crate::remote::{RemoteError, pipeline};
 use anyhow::Result;
@@ -26,7 +26,11 @@ impl<'s> Deletions<'s> {
                 checked => Ok(checked.map(|()| None)?),
             }
         };
-        let folders = steps.iter().copied().filter(|step| step.ends.folder.is_some() && !step.ends.is_named);
+        // A spared entry keeps its folder out of the removals, but not the other entries.
+        let is_doomed = |step: &&Step| matches!(step.action, Action::Delete | Action::Displace);
+        let loses_entries = |folder: &&Step| steps.iter().any(|step| step.path.starts_with(&folder.path));
+        let folders = plan.iter().filter(|step| step.ends.folder.is_some() && !step.ends.is_named);
+        let folders = folders.filter(is_doomed).filter(loses_entries);
         let mut refused = Vec::from_iter(pipeline(folders.map(&check)).await?.into_iter().flatten());
         refused.sort_by_key(|(path, _)| *path);
         if !refused.is_empty() {

@@ -324,7 +324,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
         let work = Work::Transfer { files: files.len(), bytes };
         let progress = &if files.is_empty() { work.counter() } else { run.job.reporter.progress(work) };
         if !run.job.policy.is_exact {
-            return run.each(files, files_in_flight(), |step| self.copy(step, progress)).await;
+            return self.copy_at_once(files, progress).await;
         }
         // Retrying within each group keeps the order roughly intact.
         for group in plan::thriftily(files).iter().flat_map(|files| files.chunks(VISITS_IN_FLIGHT)) {
@@ -335,6 +335,33 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
                     wait.until_free(step).await?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// A replacement holds both versions for a while, so the quota can refuse files that fit one at a time.
+    async fn copy_at_once(&self, files: Vec<&Step>, progress: &ProgressBar) -> Result<()> {
+        let run = self.run;
+        let mut may_fit = files.len() > 1 && files.iter().any(|step| step.replaced().is_some());
+        let refused = &RefCell::new(Vec::new());
+        let copy = |step| async move {
+            match self.copy(step, progress).await {
+                Err(error) if may_fit && quota::is_exceeded(&error) && self.carrier.can_repeat(step) => {
+                    refused.borrow_mut().push((step, error));
+                    Ok(())
+                }
+                copied => copied,
+            }
+        };
+        run.each(files, files_in_flight(), copy).await?;
+        let mut refused = refused.take();
+        let bytes = |facts: Option<&plan::Facts>| i128::from(facts.map_or(0, |facts| facts.bytes));
+        refused.sort_by_key(|(step, _)| bytes(step.source.as_ref()) - bytes(step.replaced()));
+        for (step, error) in refused {
+            let copied =
+                if may_fit { run.moved.unless_moved(step, self.copy(step, progress)).await } else { Err(error) };
+            may_fit &= !copied.as_ref().is_err_and(quota::is_exceeded);
+            run.check(copied.map(drop))?;
         }
         Ok(())
     }

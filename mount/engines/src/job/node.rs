@@ -202,7 +202,10 @@ impl Source {
             None => self.path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound),
             Some(Entry { tree, path, .. }) => !tree.is_past() && matches!(Box::pin(tree.find(path)).await, Ok(None)),
         };
-        Err(if is_gone { error.context(Vanished(self.path.clone())) } else { error })
+        if !is_gone {
+            return Err(error);
+        }
+        Err(error.context(Vanished { path: self.path.clone(), is_dir: self.node.facts().is_dir() }))
     }
 }
 

@@ -66,7 +66,7 @@ impl Removal<'_> {
         let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
         let job = Job { policy, settings: self.settings, reporter, failures };
         let check = if self.select.is_some() { Check::Version } else { Check::Path };
-        let steps = job.plan(tops, self).await?;
+        let steps = job.plan_removal(tops, self).await?;
         job.remove(&steps, check, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
             let shares = home.session.shares().await.map_err(RemoteError::call(&root.path))?;

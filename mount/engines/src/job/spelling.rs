@@ -3,7 +3,8 @@
 //! The filesystem decides which names are the same: a lookup finds an entry that its listing spells differently. Inode
 //! numbers cannot always say which entry that is, because FUSE drivers give each spelling its own.
 
-use super::Node;
+use super::{Node, Top};
+use crate::report::Failures;
 use anyhow::{Error, anyhow};
 use kfs_base::escape::shown;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -56,6 +57,22 @@ pub fn respell(listed: &mut Entries, found: Entries, is_source: impl Fn(&OsStr) 
         listed.insert(name, node);
     }
     clashes
+}
+
+/// Fails each named local target that exists only as another one's entry.
+pub fn drop_clashing(tops: &mut Vec<Top>, failures: &Failures<'_>) {
+    let key = |top: &Top| match (&top.target, top.path.parent(), top.path.file_name()) {
+        (Some(Node::Local(_)), Some(dir), Some(name)) => Some(dir.join(folded(name))),
+        _ => None,
+    };
+    let mut counts = HashMap::new();
+    for key in tops.iter().filter_map(key) {
+        *counts.entry(key).or_insert(0) += 1;
+    }
+    tops.retain(|top| {
+        let has_twin = key(top).is_some_and(|key| counts[&key] > 1);
+        !has_twin || ensure_spelled(&top.path).map_err(|clash| failures.add(clash)).is_ok()
+    });
 }
 
 /// Fails if the entry that has just appeared at a local path is there under another spelling.

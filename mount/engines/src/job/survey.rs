@@ -60,6 +60,22 @@ impl Job<'_> {
         Ok(steps)
     }
 
+    /// A plan without sources. One spared entry keeps its directory, so the plan omits those that follow it.
+    pub(super) async fn plan_removal(&self, tops: Vec<Top>, selection: &impl Selection) -> Result<Vec<Step>> {
+        let mut steps = Vec::<Step>::new();
+        let is_leaf = |step: &Step| step.action == Action::Spare && step.target.is_none();
+        let add = |step: Step, _: &ProgressBar| {
+            let follows_leaf =
+                steps.last().is_some_and(|last| is_leaf(last) && last.path.parent() == step.path.parent());
+            if !(follows_leaf && is_leaf(&step)) {
+                steps.push(step);
+            }
+            Ok(())
+        };
+        self.visit_all(tops, selection, add).await?;
+        Ok(steps)
+    }
+
     /// Passes the plan to `emit` step by step, without keeping it.
     pub async fn survey(
         &self,
@@ -76,10 +92,11 @@ impl Job<'_> {
 
     async fn visit_all(
         &self,
-        tops: Vec<Top>,
+        mut tops: Vec<Top>,
         selection: &impl Selection,
         mut emit: impl FnMut(Step, &ProgressBar) -> Result<()>,
     ) -> Result<()> {
+        spelling::drop_clashing(&mut tops, self.failures);
         let pairs = Vec::from_iter(tops.into_iter().map(Pair::named));
         let nodes = pairs.iter().flat_map(|top| top.sources.iter().map(|source| &source.node).chain(&top.target));
         let work = Work::Entries("listing");
@@ -157,7 +174,7 @@ impl<'a, S: Selection> Survey<'a, S> {
         let policy = &self.job.policy;
         let mut nodes = pair.sources.iter().map(|source| &source.node).chain(&pair.target);
         let is_skipped = policy.skips_folders && nodes.any(|node| matches!(node, Node::Folder(_)));
-        let fate = pair.sources.is_empty().then(|| self.fate(pair)).flatten();
+        let mut fate = pair.sources.is_empty().then(|| self.fate(pair)).flatten();
         if let Some(Node::Folder(folder)) = pair.sources.last().map(|source| &source.node) {
             folder.check_share()?;
         }
@@ -172,13 +189,17 @@ impl<'a, S: Selection> Survey<'a, S> {
         for node in pair.sources.iter_mut().map(|source| &mut source.node).chain(&mut pair.target) {
             *node = node.clone().open().await?;
         }
+        if folder.is_some() && fate.is_some() {
+            // Only the open folder has its own attributes.
+            fate = self.fate(pair);
+        }
         let target = pair.target.as_ref().map(Node::facts);
         let (mut action, source) = match pair.sources.last() {
             Some(source) => {
                 let (action, facts) = source.unless_vanished(self.decide(pair, source).await).await?;
                 (action, Some(facts))
             }
-            None if fate == Some(Fate::Search) => (Action::Spare, None),
+            None if fate > Some(Fate::Delete) => (Action::Spare, None),
             None => (Action::Delete, None),
         };
         if action == Action::Displace {

@@ -18,8 +18,10 @@ pub fn is_transient(name: &[u8]) -> bool {
 /// Whether a program may use this name only while it saves another file. A copy is complete without such a file.
 pub fn is_short_lived(name: &[u8]) -> bool {
     const ENDS: [&str; 4] = [".tmp", ".lock", ".part", "-journal"];
-    // `sed -i` adds six random characters.
-    let is_of_sed = name.strip_prefix(b"sed").is_some_and(|rest| rest.len() == 6);
+    // `sed -i` adds six random letters and digits, which hardly ever look like the end of a word.
+    let is_random =
+        |rest: &[u8]| rest.iter().all(u8::is_ascii_alphanumeric) && !rest.iter().all(u8::is_ascii_lowercase);
+    let is_of_sed = name.strip_prefix(b"sed").is_some_and(|rest| rest.len() == 6 && is_random(rest));
     is_transient(name) || is_of_sed || ENDS.iter().any(|end| name.ends_with(end.as_bytes()))
 }
 
@@ -35,5 +37,9 @@ mod tests {
         for name in ["key.bak", "key.old", "movie.swf", "#", "4914", ".env"] {
             assert!(!is_transient(name.as_bytes()), "{name}");
         }
+        assert_eq!(
+            ["sedX4kq1b", "sediments", "sedan.jpg"].map(|name| is_short_lived(name.as_bytes())),
+            [true, false, false]
+        );
     }
 }

@@ -124,13 +124,16 @@ impl From<&Metadata> for CopyState {
     }
 }
 
-/// Includes the source's path, because a copy of another file is an edit like any other.
+/// Includes the source's account and path, because a copy of another file is an edit like any other.
 fn key(source: &Source, copy: &CopyState) -> Digest {
     let path = match source.node {
         Node::Local(_) => PathBuf::from_iter(&std::path::absolute(&source.path).unwrap_or_default()).into_os_string(),
         _ => path_of(&names(source.path.as_os_str()).unwrap_or_default()),
     };
-    digest(&[copy.0.map(i64::to_le_bytes).as_flattened(), path.as_bytes()].concat())
+    let client = source.node.entry().map(|entry| entry.tree.session.client());
+    let account =
+        client.map_or_else(String::new, |client| format!("{}:{}", client.prefix(), client.home().namespace().0));
+    digest(&[copy.0.map(i64::to_le_bytes).as_flattened(), account.as_bytes(), path.as_bytes()].concat())
 }
 
 fn mtime_digest(source: &Source) -> Digest {

@@ -253,6 +253,10 @@ impl Carrier for Transfer<'_> {
         self.mover.as_ref().map_or(0, |mover| mover.round(step))
     }
 
+    fn can_repeat(&self, step: &Step) -> bool {
+        self.stream(step.input()).is_none()
+    }
+
     fn explain(&self, error: Error) -> Error {
         if self.mover.is_some() { Mover::explain(error) } else { error }
     }

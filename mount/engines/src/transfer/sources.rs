@@ -181,7 +181,7 @@ impl Transfer<'_> {
             // Programs rename files in an outbox at any time.
             Err(error) if error.kind() == ErrorKind::NotFound && moves => return Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
-                return Err(error).context(unreadable(&path)).context(Vanished(path));
+                return Err(error).context(unreadable(&path)).context(Vanished { path, is_dir });
             }
             meta => meta.with_context(|| unreadable(&path))?,
         };
@@ -198,6 +198,14 @@ impl Transfer<'_> {
         let Some(source) = self.admit(dir, &name, meta.into())? else { return Ok(None) };
         Name::new(name.as_bytes()).with_context(|| shown(&path))?;
         let is_taken = self.mover.as_ref().map_or(Ok(true), |mover| mover.accepts(&source, &target.join(&name)))?;
+        if !is_taken
+            && options.delete_empty_dirs
+            && let Node::Local(meta) = &source.node
+            && meta.is_dir()
+        {
+            // This offers the directories in it to the mover, after the same tests.
+            self.list_local(&source, meta, &target.join(&name))?;
+        }
         Ok(is_taken.then_some(source))
     }
 

@@ -10,8 +10,9 @@ use kfs_engines::history::compare::{self, Pair};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::when::{Moment, version_id};
 use kfs_engines::history::{past, snapshots, undelete};
+use kfs_engines::job::{Extra, Fate, Removal};
 use kfs_engines::remote::{Remote, RemoteError, Tree, Usage};
-use kfs_engines::report::Silent;
+use kfs_engines::report::{Failures, Silent};
 use kfs_engines::shares::members;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, TargetMode, Uploaders, write_entry};
@@ -63,6 +64,19 @@ fn a_listing_opens_no_share() {
             described.iter().filter(|(_, attr)| (attr.kind, attr.mode) == (FileKind::Dir, 0o750)).count(),
             SHARES
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_spared_entry_does_not_expose_the_other_files_of_a_folder_with_members() {
+    with_folder(async |home, _| {
+        let select = |extra: Extra<'_>| if extra.path.ends_with("draft") { Fate::Spare } else { Fate::Delete };
+        let removal = Removal { recursive: true, select: Some(&select), ..Removal::default() };
+        let failures = Failures::new(&Silent);
+        removal.run(home, vec![removal.find(home, path("/work"), 0).await?], &Silent, &failures).await?;
+        assert!(has_members(failures.finish()));
+        assert_eq!(files(home, "/work").await?, "/work/team/plan=old /work/team/sub/draft=old");
         Ok(())
     });
 }

@@ -8,7 +8,7 @@ use crate::history::before_sharing::{OriginalFolder, PUBLISHES, list_published};
 use crate::history::original;
 use crate::history::restore::{self, Mode, Source, Target};
 use crate::history::when::version_id;
-use crate::remote::Tree;
+use crate::remote::{Tree, pipeline};
 use crate::report::Failures;
 use anyhow::{Context, Result};
 use futures_util::StreamExt;
@@ -42,11 +42,20 @@ pub async fn run(
     let finished = &watch::Sender::new(0);
     let restored = &restored;
     let arguments = &parents_first(paths);
+    let find_missing = async |argument: &Argument| {
+        let path = &paths[argument.index];
+        let exists = matches!(async { home.live.enter(path).await?.find(path).await }.await, Ok(Some(_)));
+        anyhow::Ok((!exists).then_some(argument.index))
+    };
+    let missing = &pipeline(arguments.iter().filter(|argument| argument.is_nested).map(&find_missing)).await?;
+    let missing = &BTreeSet::from_iter(missing.iter().flatten());
     let start = |position: usize| async move {
-        let Argument { index, is_nested } = arguments[position];
+        let index = arguments[position].index;
+        let may_come_with_parent = missing.contains(&index);
         let turn = Turn::new(home.reporter, finished, position);
         let home = Target { reporter: &turn, ..home };
-        let result = Job { home, options, marks, index, is_nested, path: &paths[index], restored }.run().await;
+        let result =
+            Job { home, options, marks, index, may_come_with_parent, path: &paths[index], restored }.run().await;
         (turn, result)
     };
     let mut results = pin!(in_order(0..paths.len(), |position| [&paths[arguments[*position].index]], start));
@@ -65,7 +74,7 @@ struct Job<'a> {
     options: Options,
     marks: &'a Marks,
     index: usize,
-    is_nested: bool,
+    may_come_with_parent: bool,
     path: &'a OsStr,
     restored: &'a dyn Fn(usize, String),
 }
@@ -76,8 +85,7 @@ impl Job<'_> {
         let live = home.live.enter(path).await?;
         self.marks.set(&live).await?;
         let found = Box::pin(self.find_source(&live)).await;
-        // The path may have come back with its parent.
-        if found.is_err() && self.is_nested && live.find(path).await?.is_some() {
+        if found.is_err() && self.may_come_with_parent && live.find(path).await?.is_some() {
             return Ok(());
         }
         let source = found?;

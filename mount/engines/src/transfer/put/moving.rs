@@ -23,7 +23,7 @@ use proto::chunk::ChunkName;
 use proto::message::Refusal;
 use proto::{Ino, NamespaceId};
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{ErrorKind, Seek};
@@ -120,12 +120,8 @@ impl Mover {
         if let Some(dirs) = &self.dirs
             && !job.settings.dry_run
         {
-            let walked =
-                HashSet::<&Path>::from_iter(steps.iter().filter_map(|step| Some(&*step.ends.source.as_ref()?.path)));
             for dir in dirs.borrow().iter().rev() {
-                let deleted =
-                    if walked.contains(&**dir) { fs::remove_dir(dir) } else { source::remove_empty_tree(dir) };
-                if let Err(error) = deleted
+                if let Err(error) = fs::remove_dir(dir)
                     && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
                 {
                     job.failures.add(Error::new(error).context(format!("cannot delete {}", shown(dir))));

@@ -117,17 +117,6 @@ pub fn has_only_directories(dir: &Path) -> bool {
     fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_empty)))
 }
 
-/// Deletes a tree of directories. Fails at one that holds anything else.
-pub fn remove_empty_tree(dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            remove_empty_tree(&entry.path())?;
-        }
-    }
-    fs::remove_dir(dir)
-}
-
 /// Renames back the files that a killed run has left in `dir`. A live run then only fails to delete its file.
 pub fn recover(dir: &Path, reporter: &dyn Reporter) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
