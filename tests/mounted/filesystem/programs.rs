@@ -37,7 +37,10 @@ fn git_branches_packs_and_has_worktrees() {
         git checkout -q main
         sed -i 's/^300$/main/' dir2/file9 && git commit -qam 'Change a line'
         git merge -q -m 'Merge' side
-        grep -qx side dir2/file9 && grep -qx main dir2/file9 && [ -e moved/file1 ] && [ ! -e dir1 ]
+        grep -qx side dir2/file9
+        grep -qx main dir2/file9
+        [ -e moved/file1 ]
+        [ ! -e dir1 ]
         clean
 
         # A changed mtime alone only makes git refresh its index.
@@ -105,7 +108,8 @@ fn sqlite_keeps_its_databases_whole() {
             # A process killed in a transaction leaves a journal, which the next process rolls back.
             printf 'PRAGMA cache_size = 5;\nBEGIN;\nUPDATE counter SET n = 0;\nUPDATE log SET content = randomblob(900);\n.shell kill -9 $PPID\n' |
                 sqlite3 db || [ $? = 137 ]
-            [ "$MODE" = wal ] && [ -s db-wal ] || [ -s db-journal ]
+            [ "$MODE" = wal ]
+        [ -s db-wal ] || [ -s db-journal ]
             check db 50
             sqlite3 -bail db "DELETE FROM log WHERE n % 2; VACUUM; PRAGMA integrity_check" | grep -qx ok
             [ "$(sqlite3 db 'SELECT count(*) FROM log')" = 25 ]
@@ -220,12 +224,17 @@ fn tar_keeps_hard_links_holes_and_attributes() {
         tar --xattrs --xattrs-include='*' -xpf tree.tar -C again
         tar --xattrs -df tree.tar -C again
         cd again/tree
-        [ "$(stat -c %i file)" = "$(stat -c %i dir/hard)" ] && [ "$(stat -c %h hard)" = 3 ]
-        [ "$(stat -c %i soft)" = "$(stat -c %i soft-too)" ] && [ -p fifo ] && [ -p dir/fifo ]
-        cmp sparse ../../tree/sparse && [ "$(stat -c %b dir/sparse)" -lt 2000 ]
+        [ "$(stat -c %i file)" = "$(stat -c %i dir/hard)" ]
+        [ "$(stat -c %h hard)" = 3 ]
+        [ "$(stat -c %i soft)" = "$(stat -c %i soft-too)" ]
+        [ -p fifo ]
+        [ -p dir/fifo ]
+        cmp sparse ../../tree/sparse
+        [ "$(stat -c %b dir/sparse)" -lt 2000 ]
         [ "$(getfattr --only-values -n user.note hard)" = value ]
         [ "$(TZ=UTC stat -c %y dir/old)" = '1971-11-22 12:30:00.123456789 +0000' ]
-        [ "$(stat -c %a hard)" = 4755 ] && [ "$(stat -c %a dir)" = 1777 ]
+        [ "$(stat -c %a hard)" = 4755 ]
+        [ "$(stat -c %a dir)" = 1777 ]
         "#,
         &[],
     );
