@@ -530,8 +530,10 @@ test_wrong_source() {
     for pair in empty:one stray:two other:many; do
         local source=${pair%:*} target=${pair#*:}
         local before=$(names $target)
-        exits 1 k put -rT --delete $source /$target
-        exits 1 k get -rT --delete /$source $target
+        for _ in first second; do
+            exits 1 k put -rT --delete $source /$target
+            exits 1 k get -rT --delete /$source $target
+        done
         grep 'nothing was deleted.*--yes' log
         for name in $before; do
             test -e $target/$name

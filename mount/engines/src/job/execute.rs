@@ -62,11 +62,18 @@ impl Job<'_> {
         let Deletions { steps: removals, refusals } = Box::pin(Deletions::of(steps)).await?;
         let has_work = |step: &&Step| step.writes() || step.action == Action::Merge || self.adjusts(step);
         let mut waiting = Vec::from_iter(steps.iter().filter(has_work));
+        let mut loss = Loss::of(steps, &removals);
         if self.policy.extras == Extras::DeleteFirst {
             run.remove(removals.clone()).await?;
+        } else if loss.needs_consent && loss.files == loss.total && self.settings.max_delete.is_none() {
+            // One copied file would make a wrong source look like the right one to the next run.
+            if self.failures.check(run.confirm_loss(loss, "nothing was deleted or copied").await)?.is_none() {
+                return Ok(());
+            }
+            loss.needs_consent = false;
         }
         waiting = Box::pin(writes.write(waiting)).await?;
-        if self.policy.extras == Extras::DeleteLast && run.may_delete(Loss::of(steps, &removals)).await? {
+        if self.policy.extras == Extras::DeleteLast && run.may_delete(loss).await? {
             let (in_the_way, rest): (Vec<_>, Vec<_>) = removals.into_iter().partition(|step| step.is_in_the_way);
             run.remove(in_the_way).await?;
             waiting = Box::pin(writes.write(waiting)).await?;
@@ -160,10 +167,10 @@ impl<'a> Run<'a> {
             reporter.notice(format!("{outcome}, because a path has failed"));
             return Ok(false);
         }
-        Ok(failures.check(self.confirm_loss(loss).await)?.is_some())
+        Ok(failures.check(self.confirm_loss(loss, "nothing was deleted").await)?.is_some())
     }
 
-    async fn confirm_loss(&self, Loss { files, total, needs_consent }: Loss) -> Result<()> {
+    async fn confirm_loss(&self, Loss { files, total, needs_consent }: Loss, refused: &'static str) -> Result<()> {
         let Job { settings, reporter, .. } = self.job;
         match settings.max_delete {
             Some(max) if files > max => {
@@ -180,7 +187,7 @@ impl<'a> Run<'a> {
                     return Ok(());
                 }
                 let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
-                reporter.confirm(effect, remedy).await.context("nothing was deleted")
+                reporter.confirm(effect, remedy).await.context(refused)
             }
             _ => Ok(()),
         }

@@ -121,7 +121,7 @@ pub struct Attributes {
 }
 
 /// The files that a mirror deletes.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub files: u64,
     /// All files that the target has in the job.
