@@ -146,7 +146,8 @@ impl Mover {
     pub(crate) async fn move_file(&self, put: &Transfer<'_>, step: &Step, progress: &ProgressBar) -> Result<Copied> {
         let source = &step.input().path;
         if let Some(blocker) = self.order.borrow().blocker(&step.path) {
-            bail!("{}: the newest file goes last, and {} has not arrived", unmovable(source), shown(blocker));
+            let reason = format!("the newest file goes last, and {} has not arrived", shown(blocker));
+            bail!("{}: {reason}; fix that path, or skip it with --exclude", unmovable(source));
         }
         let result = self.upload_and_delete(put, step, progress).await;
         // An overlapping run may have delivered the file.
