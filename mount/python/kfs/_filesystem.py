@@ -391,6 +391,8 @@ class KfsFileSystem(AbstractFileSystem):
             self.put_file(source, target, callback=progress, **kwargs)
 
         def check(source: str) -> None:
+            if source in sources.unlisted:
+                raise sources.unlisted[source]
             if not recursive or os.path.isfile(source) or not os.path.exists(source):
                 return
             if not os.path.isdir(source):
@@ -405,7 +407,8 @@ class KfsFileSystem(AbstractFileSystem):
                 )
 
         lpath, rpath = _as_text(lpath), _as_text(rpath)
-        pairs = pair(LocalSources(self._login), lpath, self, rpath, recursive, maxdepth)
+        sources = LocalSources(self._login)
+        pairs = pair(sources, lpath, self, rpath, recursive, maxdepth)
         parents = {os.path.dirname(source) for source, _ in pairs}
         is_plain = self._is_plain("put_file", kwargs) and self._publishes_at_once()
         transfer = Transfer(self._login, None, "put", check, upload, is_plain, callback)

@@ -247,3 +247,22 @@ def test_a_recursive_put_skips_kfs_mounts_and_secrets_that_it_does_not_name(fs, 
     assert fs.find(top) == [f"{top}/backup/notes"]
     fs.put(str(tmp_path / "key.txt"), f"{top}/key", recursive=True)
     assert fs.exists(f"{top}/key")
+
+
+def test_a_recursive_put_fails_for_a_directory_that_is_away_while_it_is_listed(fs, top, tmp_path, monkeypatch):
+    (tmp_path / "dir").mkdir()
+    (tmp_path / "dir/file").touch()
+    scandir = os.scandir
+
+    def scan_while_away(path):
+        if path != str(tmp_path / "dir"):
+            return scandir(path)
+        os.rename(path, tmp_path / "away")
+        try:
+            return scandir(path)
+        finally:
+            os.rename(tmp_path / "away", path)
+
+    with monkeypatch.context() as patch, pytest.raises(FileNotFoundError, match="dir"):
+        patch.setattr(os, "scandir", scan_while_away)
+        fs.put(f"{tmp_path}/", top, recursive=True)
