@@ -1,5 +1,6 @@
 """Recursive calls: modes, bad entries, shared folders and symlinks."""
 
+import contextlib
 import errno
 import os
 import stat
@@ -266,3 +267,15 @@ def test_a_recursive_put_fails_for_a_directory_that_is_away_while_it_is_listed(f
     with monkeypatch.context() as patch, pytest.raises(FileNotFoundError, match="dir"):
         patch.setattr(os, "scandir", scan_while_away)
         fs.put(f"{tmp_path}/", top, recursive=True)
+
+
+@pytest.mark.parametrize(("name", "is_needed"), [(".notes.swp", False), ("draft", True)])
+def test_only_a_temporary_file_may_vanish_from_a_tree(fs, top, tmp_path, name, is_needed):
+    class RemovesAfterListing(Callback):
+        def set_size(self, size):
+            fs.rm(f"{top}/{name}")
+
+    fs.pipe({f"{top}/notes": b"notes", f"{top}/{name}": b""})
+    with pytest.raises(FileNotFoundError) if is_needed else contextlib.nullcontext():
+        fs.get(f"{top}/", str(tmp_path), recursive=True, callback=RemovesAfterListing())
+    assert os.listdir(tmp_path) == ["notes"]

@@ -10,10 +10,10 @@ use super::stream::Stream;
 use super::tops::Located;
 use super::unfinished::Unfinished;
 use super::unnamed::KfsMounts;
-use super::{Options, STANDARD, TargetMode, Uploaders};
+use super::{Options, STANDARD, TargetMode, Uploaders, dir_of};
 use crate::job::plan::{Action, Attributes};
 use crate::job::{Carrier, Copied, Job, Node, Place, Step};
-use crate::remote::{RemoteError, Tree};
+use crate::remote::{RemoteError, Tree, is_short_lived};
 use crate::report::{Failures, Reporter};
 use anyhow::{Context, Error, Result, ensure};
 use futures_util::future::{OptionFuture, join};
@@ -24,6 +24,7 @@ use proto::message::FileKind;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,8 +191,13 @@ impl<'a> Transfer<'a> {
     pub async fn pairs(mut self, pairs: Vec<(PathBuf, PathBuf)>) -> Result<()> {
         let (paths, targets): (Vec<_>, Vec<_>) =
             pairs.into_iter().map(|(source, target)| (as_name(&source).into(), target)).unzip();
+        let named = BTreeSet::from_iter(paths.iter().map(Path::new));
+        // The caller's walk has found these, so they may vanish as in any other tree.
+        let is_passing = |path: &Path| {
+            is_short_lived(path.file_name().unwrap_or_default().as_bytes()) && named.contains(dir_of(path))
+        };
         let is_recursive = std::mem::replace(&mut self.options.recursive, true);
-        let sources = Box::pin(self.open(&paths)).await?;
+        let sources = Box::pin(self.open_passing(&paths, &is_passing)).await?;
         self.options.recursive = is_recursive;
         let pairs = sources.into_iter().zip(targets).filter_map(|(source, target)| Some((source?, target))).collect();
         let tops = Box::pin(self.tops(pairs, BTreeMap::new())).await?;

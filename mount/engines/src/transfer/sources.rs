@@ -14,7 +14,7 @@ use super::unnamed::mount_notice;
 use super::{STANDARD, dir_of};
 use crate::job::plan::{Facts, Kind};
 use crate::job::{Extra, Fate, Node, Selection, Source};
-use crate::remote::{Child, Entry, RESTORE_PREFIX, is_generated, is_moved, is_temporary, pipeline, umask};
+use crate::remote::{Child, Entry, RESTORE_PREFIX, RemoteError, is_generated, is_moved, is_temporary, pipeline, umask};
 use crate::report::Vanished;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::StreamExt;
@@ -58,12 +58,28 @@ impl Scope {
 impl Transfer<'_> {
     /// The source at each of the command's paths, unless it is skipped or has failed.
     pub(super) async fn open(&mut self, paths: &[OsString]) -> Result<Vec<Option<Source>>> {
+        self.open_passing(paths, &|_| false).await
+    }
+
+    /// [`Transfer::open`], except that a file which `may_vanish` counts as found by a walk.
+    pub(super) async fn open_passing(
+        &mut self,
+        paths: &[OsString],
+        may_vanish: &dyn Fn(&Path) -> bool,
+    ) -> Result<Vec<Option<Source>>> {
         let (from, mut sources) = (self.from, Vec::new());
         let mut entries = std::pin::pin!(from.open_all(paths));
         for path in paths {
             let source = match self.direction {
                 Direction::Put => self.open_local(path.as_ref(), paths.len()),
                 _ => self.open_remote(entries.next().await.expect("each path has a result"), paths.len()).await,
+            };
+            let source = match source {
+                Ok(Some(file)) if may_vanish(path.as_ref()) && !file.node.facts().is_dir() => {
+                    Ok(Some(Source { is_named: false, ..file }))
+                }
+                Err(error) if may_vanish(path.as_ref()) && is_missing(&error) => Ok(None),
+                source => source,
             };
             sources.push(self.job.failures.check(source)?.flatten());
         }
@@ -300,6 +316,11 @@ impl Transfer<'_> {
         let Facts { kind, mtime, .. } = node.facts();
         kind == Kind::Dir || self.options.filter.is_none_or(|filter| filter.picks(top, path, node.size(), mtime))
     }
+}
+
+fn is_missing(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }))
+        || error.downcast_ref().is_some_and(|error: &std::io::Error| error.kind() == ErrorKind::NotFound)
 }
 
 impl Selection for Transfer<'_> {
