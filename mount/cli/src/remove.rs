@@ -71,6 +71,7 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
         };
         let removal = Removal {
             recursive: args.recursive,
+            is_expanded: args.glob,
             select: if filter.is_empty() { None } else { Some(&select) },
             settings: Settings { dry_run: args.dry_run, on_change: Some(&on_change), ..Settings::default() },
         };

@@ -498,12 +498,14 @@ class KfsFileSystem(AbstractFileSystem):
         if recursive and maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         paths, is_whole = self._match(path), recursive and maxdepth is None
+        is_expanded = not {*paths} <= {*map(normalize_path, path if isinstance(path, list) else [path])}
         if is_whole:
             paths = outermost(paths)
         elif recursive:
             paths = [name for top in paths for name in self._unfollowed().find(top, maxdepth, withdirs=True) or [top]]
         deepest_first = sorted(set(paths), key=lambda name: -name.count("/"))
-        self._run_list("remove", paths=[encode_path(name) for name in deepest_first], recursive=is_whole)
+        encoded = [encode_path(name) for name in deepest_first]
+        self._run_list("remove", paths=encoded, recursive=is_whole, is_expanded=is_expanded)
 
     def _call(self, op: str, path: Path, **arguments: object) -> Any:
         return _child.call(self._login, op, path=encode_path(self._strip_protocol(path)), **arguments)

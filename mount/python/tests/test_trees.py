@@ -117,6 +117,8 @@ def test_a_recursive_removal_empties_only_the_shared_folder_that_it_names(fs, gu
         assert guest.cat(shared, recursive=True) == {f"{shared}/new": b"new", **kept}
         assert fs.exists(f"{top}/above/private") == (path != top)
 
+    with pytest.raises(OSError, match="with members"):
+        fs.rm(f"{top}/above/*", recursive=True)
     os.symlink(f".kfs-shared/{USER}{top}", mounted / "link")
     fs.rm(f"{top}/link", recursive=True)
     with pytest.raises(OSError, match="not empty"):

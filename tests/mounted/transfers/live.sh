@@ -40,6 +40,7 @@ test_moved() {
     archive() { k mv /folder /archive; }
     if during_question archive put -rT --delete src /folder; then exit 1; fi
     same "$(grep -c 'moved meanwhile' log)" 1
+    fails 'with members' k rm -r --glob '/arch*'
     same "$(fetch /archive | wc -w)" 21
 }
 

@@ -30,7 +30,7 @@ pub async fn delete(
     let note = |change: Change<'_>| deleted.borrow_mut().push(change.path.to_owned());
     let select = |extra: Extra<'_>| fate(search, &starts[extra.origin], extra);
     let settings = Settings { on_change: Some(&note), ..Settings::default() };
-    let removal = Removal { recursive: true, select: Some(&select), settings };
+    let removal = Removal { recursive: true, select: Some(&select), settings, ..Removal::default() };
     let steps = removal.run(home, tops, &Silent, failures).await?;
     // With `-empty`, such a directory is no match.
     if !search.args.empty {

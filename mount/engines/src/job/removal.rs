@@ -16,6 +16,8 @@ use std::path::Path;
 #[derive(Clone, Copy, Default)]
 pub struct Removal<'a> {
     pub recursive: bool,
+    /// A pattern has chosen the paths, so the user may not know that one is a shared folder.
+    pub is_expanded: bool,
     /// Without it, everything goes. With it, a file goes only in the version that it has seen.
     pub select: Option<&'a dyn Fn(Extra<'_>) -> Fate>,
     pub settings: Settings<'a>,
@@ -66,7 +68,10 @@ impl Removal<'_> {
         let policy = Policy { extras: Extras::DeleteFirst, ..Policy::default() };
         let job = Job { policy, settings: self.settings, reporter, failures };
         let check = if self.select.is_some() { Check::Version } else { Check::Path };
-        let steps = job.plan_removal(tops, self).await?;
+        let mut steps = job.plan_removal(tops, self).await?;
+        if self.is_expanded {
+            steps.iter_mut().for_each(|step| step.ends.is_named = false);
+        }
         job.remove(&steps, check, &|error| error).await?;
         for root in roots.iter().filter_map(Node::entry) {
             let shares = home.session.shares().await.map_err(RemoteError::call(&root.path))?;

@@ -35,7 +35,9 @@ pub enum RemoteError {
     OutsideShares { path: String },
     #[error("{path}: a shared folder cannot be moved into another share; use `kfs cp -r`")]
     CrossShare { path: String },
-    #[error("{path}: a shared folder with members is never removed or replaced; run `kfs unshare` first")]
+    #[error(
+        "{path}: a shared folder with members can be emptied, but not removed or replaced; run `kfs unshare` first"
+    )]
     HasMembers { path: String },
     #[error("{path}: it or a directory above it was moved meanwhile, so kfs has left it alone; try again")]
     Moved { path: String },

@@ -119,8 +119,8 @@ impl Lists<'_> {
         })
     }
 
-    pub fn remove_trees(&self, paths: &[PathBuf]) -> Result<()> {
-        let removal = Removal { recursive: true, ..Removal::default() };
+    pub fn remove_trees(&self, paths: &[PathBuf], is_expanded: bool) -> Result<()> {
+        let removal = Removal { recursive: true, is_expanded, ..Removal::default() };
         self.run(paths.first(), async |home, failures| {
             let find = async |path: &PathBuf| failures.check(removal.find(home, path.as_os_str(), 0).await);
             self.until_cancelled(async {

@@ -92,6 +92,8 @@ enum Request {
     Remove {
         paths: Vec<RemotePath>,
         recursive: bool,
+        #[serde(default)]
+        is_expanded: bool,
     },
     /// Has each file's size. The payload is their content.
     Pipe {
@@ -216,8 +218,10 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         (Request::Touch { path }, _) => kfs.touch(&path.0)?,
         (Request::CopyFile { path, to }, _) => kfs.copy(path.0, to.0)?,
         (Request::Rename { pairs }, _) => lists.rename(&decode_pairs(pairs))?,
-        (Request::Remove { paths, recursive: true }, _) => lists.remove_trees(&decode_paths(paths))?,
-        (Request::Remove { paths, recursive: false }, _) => lists.remove(&decode_paths(paths))?,
+        (Request::Remove { paths, recursive: true, is_expanded }, _) => {
+            lists.remove_trees(&decode_paths(paths), is_expanded)?
+        }
+        (Request::Remove { paths, recursive: false, .. }, _) => lists.remove(&decode_paths(paths))?,
         (Request::Pipe { files, intent }, _) => {
             let mut rest = payload;
             let files = files.into_iter().map(|(path, size)| Some((path.0, rest.split_off(..size)?)));
