@@ -425,6 +425,7 @@ test_guards() {
     fails /put/f1 k put -uT --move src/f1 /put/f1
     same "$(k cat /put/{f1,new} /cp/f1 | xargs)" 'edited src/new edited'
     fails /put/f1 transfer put -rTu --delete
+    transfer put -rTu --dry-run 2>&1 | grep 'needs consent.*/put/f1'
     transfer put -rTu --yes
     same "$(k cat /put/f1)" src/f1
 

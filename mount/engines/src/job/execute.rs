@@ -199,7 +199,11 @@ impl<'a> Run<'a> {
         if let others @ 1.. = steps.len().saturating_sub(MAX_NAMED_FILES) {
             names += &format!(" and {others} more");
         }
-        let effect = format!("-u replaces files that are newer than their sources: {names}");
+        let effect = format!("-u would replace files that are newer than their sources: {names}");
+        if self.job.settings.dry_run {
+            self.job.reporter.notice(format!("a real run needs consent: {effect}"));
+            return true;
+        }
         let answer = self.job.reporter.confirm(effect, "add --keep-newer to skip them, or --yes to replace them").await;
         answer.map_err(|error| self.job.failures.add(error.context("the newer files were kept"))).is_ok()
     }
@@ -281,7 +285,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
         let run = self.run;
         let (equal, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|it| it.action == Action::Equal);
         run.each(equal, files_in_flight(), |step| self.adjust(step, run.job.attributes(step))).await?;
-        let asks = |step: &&Step| step.action == Action::ReplaceNewer && !run.job.settings.dry_run;
+        let asks = |step: &&Step| step.action == Action::ReplaceNewer;
         let (newer, files): (Vec<_>, Vec<_>) = files.into_iter().partition(asks);
         self.copy_all(files).await?;
         if !newer.is_empty() && run.may_replace_newer(&newer).await {
