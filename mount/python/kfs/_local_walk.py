@@ -1,4 +1,4 @@
-"""Lists the local sources of `put`. Like the command, it leaves out kfs mounts and secrets that the call does not name."""
+"""Lists the local sources of `put`. Like the command, it omits kfs mounts and secrets that the call does not name."""
 
 import itertools
 import os
