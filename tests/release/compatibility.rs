@@ -176,7 +176,7 @@ fn a_team_upgrades_with_a_share_a_git_project_and_backups() {
         mkdir "$MOUNT/team"; echo old >"$MOUNT/team/plan"; kfs share "$MOUNT/team" bob --rw
         git init projects/app; echo .env >projects/app/.gitignore; echo secret >projects/app/.env; commit one
         kfs sync projects --init /projects --gitignore --once
-        kfs-server backup backups --keep 3 --data "$DATA""#;
+        kfs-server backup backups --keep 3 --yes --data "$DATA""#;
     step(&cluster, before);
     let mut old_sync = sync(&cluster, "old.log");
     let mut writer = Writer::start(mount.join("busy"), WRITE_INTERVAL).unwrap();
