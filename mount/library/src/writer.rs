@@ -51,7 +51,7 @@ pub(crate) enum Intent {
     Update,
 }
 
-/// What a writer keeps to if its directory is renamed.
+/// Decides whether a writer fails or follows if its directory is renamed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Binding {
     /// The commit fails.

@@ -1,4 +1,4 @@
-//! What a job assumed when it planned a change (machine version 9).
+//! The preconditions that a job sends with a change (machine version 9).
 //!
 //! A job lists a tree first and changes it later, by inode number. Other clients move and save files meanwhile, so each
 //! change says what it was meant for.

@@ -46,7 +46,7 @@ pub enum Place {
     Remote(Tree, Ino),
 }
 
-/// What the server checks before it removes an entry.
+/// The precondition that the server checks before it removes an entry.
 #[derive(Clone, Copy)]
 pub enum Check<'a> {
     /// The entry's directory, and the entry if it is one, are still at their paths.

@@ -88,7 +88,7 @@ impl Copies {
     /// One append, so that concurrent commands keep each other's entries.
     fn save(&self, entries: &[u8]) -> io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
-        // A write beyond `ulimit -f` would kill the process. The margin is for concurrent appends.
+        // A write beyond `ulimit -f` kills a program that uses the library. The margin is for concurrent appends.
         let limit = getrlimit(Resource::Fsize).current.map_or(MAX_FILE_BYTES, |bytes| MAX_FILE_BYTES.min(bytes / 2));
         if entries.is_empty() || entries.len() as u64 > limit {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What only `kfs cp` does. A copy that would overwrite a source is refused before any file changes, and the others run.
+//! Remote copies. `kfs cp` refuses a copy that would overwrite a source before any file changes, and runs the others.
 
 use super::run::{Direction, Transfer};
 use crate::job::plan::Action;

@@ -231,7 +231,7 @@ impl Transfer<'_> {
     pub(super) fn published(&self, step: &Step, result: Result<Attr>) -> Result<Copied> {
         let error = match result {
             Ok(attr) => {
-                // What a stream has delivered is an edit, even if the next one has the same path.
+                // A file from a stream counts as an edit, because the next stream with that path has other content.
                 if self.stream(step.input()).is_none() {
                     self.copies.add(step.input(), &CopyState::from(&attr));
                 }

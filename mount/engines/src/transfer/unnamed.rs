@@ -1,4 +1,4 @@
-//! What the walk of a local source leaves out, because only naming it shows that the user means it.
+//! The walk of a local source skips kfs mounts and secrets, unless the user names them.
 //!
 //! A kfs mount may hold the target, so that each run would copy the one before it. A secret would reach the members of a
 //! share.

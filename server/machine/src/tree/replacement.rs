@@ -24,7 +24,7 @@ pub(super) fn fits(txn: &mut Transaction, of: Resource, amount: u64, file: Optio
     })
 }
 
-/// What the replacement frees. A file with another name stays.
+/// The quota that the replacement frees. A file with another hard link frees none.
 fn freed(txn: &mut Transaction, of: Resource, file: Option<Ino>) -> Option<u64> {
     let (dir, name) = txn.ctx.replaces.clone()?;
     txn.dir(dir).ok()?;

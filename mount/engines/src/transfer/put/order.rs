@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 pub struct Order {
     /// For each file that waits for others: the topmost directory in which it is the newest.
     last_in: HashMap<PathBuf, PathBuf>,
-    /// What has not arrived, or could not be listed.
+    /// The entries that have not arrived, or could not be listed.
     missing: BTreeSet<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! What must hold for each change that a job makes, whatever another client does meanwhile.
+//! The invariants of each change that a job makes, whatever another client does meanwhile.
 
 use super::Kind;
 use super::model::{Content, Effect, Model, Past, is_temporary};
