@@ -201,8 +201,12 @@ pub fn borrow(dir: &Path) -> Option<Channel> {
 /// The caller holds the folder's lock.
 pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
     let listener = with_socket(dir, |socket| {
-        let _ = fs::remove_file(&socket);
-        UnixListener::bind(socket)
+        // Commands trust a folder by its socket, so the old one stays until the new one replaces it.
+        let new = socket.with_extension("new");
+        let _ = fs::remove_file(&new);
+        let listener = UnixListener::bind(&new)?;
+        fs::rename(new, socket)?;
+        Ok(listener)
     })?;
     let answering = Arc::clone(&monitor);
     let server =
