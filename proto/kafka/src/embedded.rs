@@ -6,8 +6,10 @@
 //! every millisecond.
 
 mod long_poll;
+mod wire;
 
-use long_poll::{FETCH_VERSION, LongPoll};
+use crate::sockets::client::keep_openssl_until_exit;
+use long_poll::LongPoll;
 use proto::log::{LogError, Topic};
 use rdkafka::ClientConfig;
 use rdkafka::bindings::{rd_kafka_handle_mock_cluster, rd_kafka_mock_broker_set_host_port};
@@ -19,6 +21,7 @@ use std::error::Error;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use wire::{FETCH_VERSION, PRODUCE_VERSION};
 
 /// A broker with all topics of one cluster; gone when dropped.
 ///
@@ -60,6 +63,7 @@ impl EmbeddedBroker {
     }
 
     fn start_on(prefix: &str, host: Host) -> Result<Self, LogError> {
+        keep_openssl_until_exit();
         let (commands, received) = channel();
         let (started, start) = channel();
         let topics = Topic::ALL.map(|topic| (format!("{prefix}.{}", topic.suffix()), topic.partitions() as i32));
@@ -131,6 +135,7 @@ fn host_behind_proxy(serve: Serve<'_>) -> Result<(), Box<dyn Error>> {
     let owner: BaseProducer = ClientConfig::new().set("test.mock.num.brokers", "1").create()?;
     let cluster = owner.client().mock_cluster().ok_or("librdkafka has not created a mock cluster")?;
     cluster.apiversion(RDKafkaApiKey::Fetch, Some(0), Some(FETCH_VERSION))?;
+    cluster.apiversion(RDKafkaApiKey::Produce, Some(0), Some(PRODUCE_VERSION))?;
     let proxy = LongPoll::start(cluster.bootstrap_servers())?;
     // SAFETY: `owner` keeps the client and its cluster alive, and librdkafka copies the host name.
     unsafe {

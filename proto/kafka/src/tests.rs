@@ -488,3 +488,24 @@ fn a_connection_limit_or_an_unreachable_token_endpoint_is_not_a_refusal() {
         assert_eq!(last_error.refused().is_some(), is_refusal, "{reason}");
     }
 }
+
+#[test]
+fn openssl_is_not_freed_while_the_process_exits() {
+    // SAFETY: this is the declaration in openssl/crypto.h.
+    unsafe extern "C" {
+        safe fn OPENSSL_atexit(handler: extern "C" fn()) -> libc::c_int;
+    }
+    extern "C" fn abort() {
+        std::process::abort();
+    }
+    // The first use of OpenSSL decides, so the test needs its own process.
+    if std::env::var_os("KFS_TEST_EXITS").is_some() {
+        std::mem::forget(connected());
+        assert_eq!(OPENSSL_atexit(abort), 1);
+        return;
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().expect("is known"));
+    child.args(["--exact", std::thread::current().name().expect("is the test's")]).env("KFS_TEST_EXITS", "1");
+    let output = child.output().expect("runs");
+    assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+}

@@ -1,25 +1,23 @@
 //! A proxy that gives the mock cluster long polling.
 //!
-//! The mock cluster cannot wake a waiting fetch, so consumers poll it every millisecond. The proxy holds a fetch that
-//! repeats the previous one's offsets until a record has been produced.
+//! The mock cluster cannot wake a waiting fetch, so consumers poll it every millisecond. The proxy learns where each
+//! partition ends from the producers' traffic, and holds a fetch until one of its partitions has a record for it.
 
-use bytes::Buf;
+use super::wire::{self, Position, Request};
 use kfs_base::mutex::lock;
-use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The only version of `Fetch` that is parsed. Others pass without delay.
-pub(super) const FETCH_VERSION: i16 = 11;
-const PRODUCE: i16 = 0;
-const FETCH: i16 = 1;
-/// Requests behind a held fetch wait too, and consumers give a metadata request one second.
-const MAX_HOLD: Duration = Duration::from_millis(800);
-const MAX_REQUEST_BYTES: usize = 16 << 20;
+/// A consumer cannot add a partition to its fetch during a hold. With Kafka, it waits as long.
+const MAX_HOLD: Duration = Duration::from_millis(500);
 const MAX_CONNECTIONS: usize = 512;
+/// Beyond this many unanswered requests of a producer, the oldest is forgotten. Its consumers then wait out their hold.
+const MAX_APPENDS: usize = 4096;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Stops accepting when dropped. Its connections end with the mock cluster's.
@@ -28,33 +26,39 @@ pub(super) struct LongPoll {
     stop: Arc<AtomicBool>,
 }
 
-/// Counts replies to producers.
-#[derive(Default)]
-struct Produced {
-    count: Mutex<u64>,
-    changed: Condvar,
-}
-
 struct Connection {
     client: TcpStream,
     broker: TcpStream,
-    is_producer: AtomicBool,
-    produced: Arc<Produced>,
+    /// The producer's unanswered requests, oldest first.
+    appends: Mutex<VecDeque<wire::Append>>,
+    fetches: Arc<Mutex<Fetches>>,
 }
 
-/// The topics, partitions and offsets of a fetch.
-type Offsets = BTreeSet<(Vec<u8>, i32, i64)>;
+/// The fetches that wait for records, at most one per connection.
+#[derive(Default)]
+struct Fetches {
+    /// The offset of each partition's next record, by topic and partition.
+    ends: BTreeMap<String, BTreeMap<i32, i64>>,
+    held: Vec<Held>,
+}
+
+struct Held {
+    connection: Arc<Connection>,
+    frame: Vec<u8>,
+    positions: Vec<Position>,
+}
 
 impl LongPoll {
     pub fn start(broker: String) -> io::Result<LongPoll> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let proxy = LongPoll { address: listener.local_addr()?, stop: Arc::default() };
-        let (stop, produced) = (proxy.stop.clone(), Arc::new(Produced::default()));
+        let stop = proxy.stop.clone();
+        let fetches = Arc::new(Mutex::new(Fetches::default()));
         spawn(move || {
             for client in listener.incoming().take_while(|_| !stop.load(Ordering::Acquire)) {
                 // Each connection holds one reference.
-                if Arc::strong_count(&produced) <= MAX_CONNECTIONS
-                    && let Err(error) = client.and_then(|client| Connection::start(client, &broker, produced.clone()))
+                if Arc::strong_count(&fetches) <= MAX_CONNECTIONS
+                    && let Err(error) = client.and_then(|client| Connection::start(client, &broker, fetches.clone()))
                 {
                     tracing::warn!("the embedded broker cannot accept a connection: {error}");
                     std::thread::sleep(ACCEPT_BACKOFF);
@@ -78,10 +82,10 @@ impl Drop for LongPoll {
 }
 
 impl Connection {
-    fn start(client: TcpStream, broker: &str, produced: Arc<Produced>) -> io::Result<()> {
+    fn start(client: TcpStream, broker: &str, fetches: Arc<Mutex<Fetches>>) -> io::Result<()> {
         let broker = TcpStream::connect(broker)?;
         [&client, &broker].into_iter().try_for_each(|stream| stream.set_nodelay(true))?;
-        let connection = Arc::new(Connection { client, broker, is_producer: AtomicBool::new(false), produced });
+        let connection = Arc::new(Connection { client, broker, appends: Mutex::default(), fetches });
         [Connection::forward_requests, Connection::forward_replies].into_iter().try_for_each(|forward| {
             let shared = connection.clone();
             let run = move || {
@@ -93,39 +97,48 @@ impl Connection {
         })
     }
 
-    fn forward_requests(&self) -> io::Result<()> {
-        let (mut last_offsets, mut last_count) = (None, 0);
+    fn forward_requests(self: &Arc<Self>) -> io::Result<()> {
+        let mut requests = BufReader::new(&self.client);
         loop {
-            let mut size = [0; 4];
-            (&self.client).read_exact(&mut size)?;
-            let bytes = u32::from_be_bytes(size) as usize;
-            if bytes > MAX_REQUEST_BYTES {
-                return Err(io::ErrorKind::InvalidData.into());
+            let frame = wire::read_frame(&mut requests)?;
+            match wire::request(&frame) {
+                Some(Request::Fetch(positions)) if requests.buffer().is_empty() => {
+                    self.hold(frame, positions)?;
+                    continue;
+                }
+                Some(Request::Produce(append)) => {
+                    let mut appends = lock(&self.appends);
+                    if appends.len() == MAX_APPENDS {
+                        appends.pop_front();
+                    }
+                    appends.push_back(append);
+                }
+                _ => {}
             }
-            let mut request = vec![0; size.len() + bytes];
-            let (prefix, body) = request.split_at_mut(size.len());
-            prefix.copy_from_slice(&size);
-            (&self.client).read_exact(body)?;
-            if body.starts_with(&PRODUCE.to_be_bytes()) {
-                self.is_producer.store(true, Ordering::Release);
-            } else if let offsets @ Some(_) = fetch_offsets(body) {
-                let hold = if offsets == last_offsets { MAX_HOLD } else { Duration::ZERO };
-                (last_count, last_offsets) = (self.produced.wait_beyond(last_count, hold), offsets);
-            }
-            (&self.broker).write_all(&request)?;
+            (&self.broker).write_all(&frame)?;
         }
     }
 
-    fn forward_replies(&self) -> io::Result<()> {
-        let mut buffer = vec![0; 256 << 10];
-        while let bytes @ 1.. = (&self.broker).read(&mut buffer)? {
-            if self.is_producer.load(Ordering::Acquire) {
-                *lock(&self.produced.count) += 1;
-                self.produced.changed.notify_all();
-            }
-            (&self.client).write_all(&buffer[..bytes])?;
-        }
+    /// Sends the fetch on when it can return a record, when the client sends more, or after [`MAX_HOLD`].
+    fn hold(self: &Arc<Self>, frame: Vec<u8>, positions: Vec<Position>) -> io::Result<()> {
+        let timeout = Timespec::try_from(MAX_HOLD).map_err(io::Error::other)?;
+        lock(&self.fetches).add(Held { connection: self.clone(), frame, positions });
+        // A signal only ends the hold early.
+        let _ = poll(&mut [PollFd::new(&self.client, PollFlags::IN)], Some(&timeout));
+        lock(&self.fetches).release(|held| Arc::ptr_eq(&held.connection, self));
         Ok(())
+    }
+
+    fn forward_replies(self: &Arc<Self>) -> io::Result<()> {
+        let mut replies = BufReader::new(&self.broker);
+        loop {
+            let frame = wire::read_frame(&mut replies)?;
+            let answered = lock(&self.appends).pop_front_if(|append| append.is_answered_by(&frame));
+            for end in answered.and_then(|append| append.ends(&frame)).unwrap_or_default() {
+                lock(&self.fetches).advance(end);
+            }
+            (&self.client).write_all(&frame)?;
+        }
     }
 
     fn close(&self) {
@@ -135,44 +148,45 @@ impl Connection {
     }
 }
 
-impl Produced {
-    /// Returns the count once it differs from `seen`, or after `timeout`.
-    fn wait_beyond(&self, seen: u64, timeout: Duration) -> u64 {
-        let count = lock(&self.count);
-        let waited = self.changed.wait_timeout_while(count, timeout, |count| *count == seen);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+impl Fetches {
+    fn add(&mut self, fetch: Held) {
+        if fetch.positions.iter().any(|position| position.offset < self.end_of(position)) {
+            fetch.send();
+        } else {
+            self.held.push(fetch);
+        }
+    }
+
+    fn end_of(&self, position: &Position) -> i64 {
+        let topic = self.ends.get(&*position.topic);
+        topic.and_then(|ends| ends.get(&position.partition)).copied().unwrap_or(0)
+    }
+
+    fn advance(&mut self, end: Position) {
+        let known = self.ends.entry(end.topic.to_string()).or_default().entry(end.partition).or_default();
+        // Two producers' replies can arrive in either order.
+        *known = end.offset.max(*known);
+        self.release(|held| held.positions.iter().any(|position| position.is_before(&end)));
+    }
+
+    /// Sends under the lock, so that a connection's next request cannot overtake its fetch.
+    fn release(&mut self, is_due: impl Fn(&Held) -> bool) {
+        for fetch in self.held.extract_if(.., |held| is_due(held)) {
+            fetch.send();
+        }
+    }
+}
+
+impl Held {
+    fn send(self) {
+        if (&self.connection.broker).write_all(&self.frame).is_err() {
+            self.connection.close();
+        }
     }
 }
 
 fn spawn(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     std::thread::Builder::new().name("kfs-long-poll".to_owned()).spawn(work).map(drop)
-}
-
-fn fetch_offsets(mut request: &[u8]) -> Option<Offsets> {
-    let request = &mut request;
-    if (request.try_get_i16().ok()?, request.try_get_i16().ok()?) != (FETCH, FETCH_VERSION) {
-        return None;
-    }
-    let _correlation_id = request.try_get_i32().ok()?;
-    let _client_id = string(request)?;
-    // The replica id, three limits, the isolation level and the fetch session.
-    request.split_off(..25)?;
-    let mut offsets = Offsets::new();
-    for _ in 0..request.try_get_i32().ok()? {
-        let topic = string(request).filter(|topic| topic.len() <= usize::from(u8::MAX))?;
-        for _ in 0..request.try_get_i32().ok()? {
-            let mut entry = request.split_off(..28)?;
-            let (partition, _leader_epoch, offset) = (entry.get_i32(), entry.get_i32(), entry.get_i64());
-            offsets.insert((topic.to_vec(), partition, offset));
-        }
-    }
-    Some(offsets)
-}
-
-/// A null string reads as empty.
-fn string<'a>(request: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let bytes = request.try_get_i16().ok()?.max(0);
-    request.split_off(..bytes as usize)
 }
 
 #[cfg(test)]
@@ -187,32 +201,63 @@ mod tests {
     use std::time::Instant;
 
     #[derive(Default)]
-    struct Fetches(AtomicI64);
+    struct FetchCount(AtomicI64);
 
-    impl ConsumerContext for Fetches {}
+    impl ConsumerContext for FetchCount {}
 
-    impl ClientContext for Fetches {
+    impl ClientContext for FetchCount {
         fn stats(&self, statistics: Statistics) {
             let sent = statistics.brokers.values().filter_map(|broker| broker.req.get("Fetch")).sum();
             self.0.store(sent, Ordering::Relaxed);
         }
     }
 
-    #[test]
-    fn an_idle_consumer_fetches_once_per_hold() {
+    #[tokio::test]
+    async fn a_consumer_fetches_once_per_hold_while_only_other_partitions_grow() {
         let broker = EmbeddedBroker::start_long_polling("kfs").unwrap();
+        let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "kfs")).unwrap();
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", broker.bootstrap_servers()).set("group.id", "test");
         config.set("fetch.wait.max.ms", "1").set("statistics.interval.ms", "100");
-        let consumer: BaseConsumer<Fetches> = config.create_with_context(Fetches::default()).unwrap();
+        let consumer: BaseConsumer<FetchCount> = config.create_with_context(FetchCount::default()).unwrap();
         let mut partitions = TopicPartitionList::new();
         (0..2).try_for_each(|number| partitions.add_partition_offset("kfs.reads", number, Offset::Offset(0))).unwrap();
         consumer.assign(&partitions).unwrap();
         let started = Instant::now();
         while consumer.context().0.load(Ordering::Relaxed) < 8 {
+            log.append(Topic::Reads, 2, vec![1].into()).await.unwrap();
+            log.append(Topic::Requests, 0, vec![1].into()).await.unwrap();
             assert!(consumer.poll(Duration::from_millis(20)).is_none() && started.elapsed() < Duration::from_secs(60));
         }
         assert!(started.elapsed() >= 3 * MAX_HOLD);
+    }
+
+    #[test]
+    fn a_fetch_goes_on_with_the_first_record_for_it() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let connect = || TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let connection = Arc::new(Connection {
+            client: connect(),
+            broker: connect(),
+            appends: Mutex::default(),
+            fetches: Arc::default(),
+        });
+        let at = |partition, offset| Position { topic: "t".into(), partition, offset };
+        let fetch = |offset| Held {
+            connection: connection.clone(),
+            frame: Vec::new(),
+            positions: vec![at(0, 0), at(1, offset)],
+        };
+        let mut fetches = Fetches::default();
+        fetches.advance(at(1, 5));
+        fetches.add(fetch(4));
+        assert!(fetches.held.is_empty());
+        fetches.add(fetch(5));
+        fetches.advance(at(2, 9));
+        fetches.advance(at(1, 3));
+        assert_eq!(fetches.held.len(), 1);
+        fetches.advance(at(1, 6));
+        assert!(fetches.held.is_empty());
     }
 
     #[tokio::test]

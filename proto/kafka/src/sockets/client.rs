@@ -81,11 +81,18 @@ fn set_defaults(config: &mut ClientConfig, settings: &KafkaSettings) {
     }
 }
 
+/// Call this before librdkafka starts. Its threads use OpenSSL even without TLS, and may outlive `main`. If they
+/// initialise it, an exit handler frees its state under them.
+pub(crate) fn keep_openssl_until_exit() {
+    openssl::init();
+}
+
 /// Creates a client. The error names an invalid property.
 pub(crate) fn open<C, T: FromClientConfigAndContext<C>>(config: &ClientConfig, context: C) -> Result<T, LogError>
 where
     C: ClientContext,
 {
+    keep_openssl_until_exit();
     config.create_with_context(context).map_err(|error| match error {
         // rdkafka's message would show the value, which may be a password.
         KafkaError::ClientConfig(_, description, key, _) => LogError::Refused {
