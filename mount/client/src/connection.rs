@@ -103,7 +103,6 @@ impl Connection {
         let failed_calls = Arc::clone(&this.requests.failed_calls);
         let replayer =
             Replayer { context: Arc::clone(&context), session: session(), retention, uploader, failed_calls };
-        // The simulator's recorded seeds depend on the order of these tasks.
         let spawn = |task| lock(&this.tasks).push(task);
         spawn(task::spawn(session().run_timers()));
         spawn(task::spawn(Arc::clone(&this.content.downloader).run()));

@@ -639,8 +639,7 @@ impl Apply {
             let refuses_writes = lacks_bucket || self.metadata_disk.is_full();
             let disk = if refuses_writes { DiskSpace::Full } else { disk };
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
-            // More ticks would change the schedule of the simulator's recorded seeds.
-            let is_urgent = disk == DiskSpace::Full && !partition.machine.is_disk_full() && !self.inline;
+            let is_urgent = disk == DiskSpace::Full && !partition.machine.is_disk_full();
             let interval = if is_urgent { URGENT_TICK_EVERY } else { TICK_EVERY };
             if !is_active || !(is_urgent || partition.needs_ticks(disk)) {
                 // The next tick must not count the time in which no ticks were needed.

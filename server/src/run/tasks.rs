@@ -6,7 +6,6 @@
 use super::{ApplyParts, Halt, Lifecycle, Parts};
 use crate::config::ServerConfig;
 use crate::error::ServerError;
-use crate::services::download::Tuning;
 use proto::log::Log;
 use proto::task;
 use std::sync::Arc;
@@ -21,21 +20,14 @@ pub struct Tasks {
 
 impl Tasks {
     /// As [`super::Server::start`], in the current runtime. `config.disk` must be an inline one.
-    ///
-    /// It forwards no downloads and sends 16 chunks at a time, which keeps the schedule of recorded seeds.
     pub fn start(config: &ServerConfig, log: Arc<dyn Log>) -> Result<Tasks, ServerError> {
-        Tasks::start_tuned(config, log, Tuning { busy_bytes: usize::MAX, max_sends: 16 })
+        Parts::open(config, &log, tokio::runtime::Handle::current()).map(Tasks::spawn)
     }
 
-    /// Starts a server that forwards downloads to standbys when it is busy, as in production, or else always.
-    pub fn start_forwarding(config: &ServerConfig, log: Arc<dyn Log>, always: bool) -> Result<Tasks, ServerError> {
-        let tuning = Tuning::default();
-        Tasks::start_tuned(config, log, if always { Tuning { busy_bytes: 0, ..tuning } } else { tuning })
-    }
-
-    fn start_tuned(config: &ServerConfig, log: Arc<dyn Log>, tuning: Tuning) -> Result<Tasks, ServerError> {
+    /// Starts a server that forwards downloads to standbys even when it is not busy.
+    pub fn start_forwarding(config: &ServerConfig, log: Arc<dyn Log>) -> Result<Tasks, ServerError> {
         let mut parts = Parts::open(config, &log, tokio::runtime::Handle::current())?;
-        parts.services.tuning = tuning;
+        parts.services.busy_bytes = 0;
         Ok(Tasks::spawn(parts))
     }
 

@@ -78,24 +78,15 @@ const SEND_BYTES: usize = 8 << 20;
 const MAX_STANDBY_REQUESTS: usize = 1024;
 const STANDBY_REQUEST_TTL: Duration = Duration::from_secs(4);
 
-/// Limits on sending and forwarding. Only the simulator changes them.
-#[derive(Clone, Copy)]
-pub(crate) struct Tuning {
-    /// The active server forwards downloads while it has this much to send itself; `usize::MAX` for never.
-    pub busy_bytes: usize,
-    pub max_sends: usize,
-}
-
-impl Default for Tuning {
-    fn default() -> Tuning {
-        Tuning { busy_bytes: 2 << 20, max_sends: 1024 }
-    }
-}
+/// The active server forwards downloads while it has this much to send itself.
+pub(crate) const BUSY_BYTES: usize = 2 << 20;
+const MAX_SENDS: usize = 1024;
 
 pub(crate) struct Downloads {
     pub server: ServerId,
     pub balancer: Arc<Balancer>,
-    pub tuning: Tuning,
+    /// [`BUSY_BYTES`], except in the simulator.
+    pub busy_bytes: usize,
     pub placement: Arc<Placement>,
     pub log: Arc<dyn Log>,
     pub packs: Arc<Packs>,
@@ -188,12 +179,12 @@ pub(crate) async fn serve(downloads: Downloads) {
         mut is_active,
         server,
         balancer,
-        tuning,
+        busy_bytes,
         placement,
     } = downloads;
     let admission = Arc::new(Admission::default());
     let reads = Budget::new(if packs.bucket().is_some() { BUCKET_READ_BYTES } else { DISK_READ_BYTES }, MAX_READS);
-    let sends = Budget::new(SEND_BYTES, tuning.max_sends);
+    let sends = Budget::new(SEND_BYTES, MAX_SENDS);
     let (ends, excerpts, traffic) = (EndOffsets::default(), Excerpts::new(), sessions.traffic.clone());
     let serving = Arc::new(ChunkServer {
         log,
@@ -211,7 +202,7 @@ pub(crate) async fn serve(downloads: Downloads) {
     let forwarder = Arc::new(Forwarder {
         server,
         key: serving.maintenance.cluster.server_key(epoch),
-        busy_bytes: tuning.busy_bytes,
+        busy_bytes,
         balancer,
         serving: serving.clone(),
         sessions: sessions.clone(),

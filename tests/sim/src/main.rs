@@ -1,8 +1,9 @@
 //! Runs many simulation seeds on all cores, or one seed with its trace. See `tests/README.md`.
 
 use clap::Parser;
-use kfs_sim::{Counts, Forwarding, Plan, Report, Setup, minimise, run, run_sharing, run_with};
+use kfs_sim::{Counts, Plan, Report, minimise, run, run_sharing, run_with};
 use proto::planted::Bug;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -39,9 +40,12 @@ struct Args {
     /// The topic layout: `standard` or `small`. A seed gives a different run in each.
     #[arg(long, default_value_t)]
     layout: proto::log::Layout,
-    /// With `--seed`: standbys send no downloads and the set-up is bare, as in the tests of recorded seeds.
-    #[arg(long, requires = "seed", conflicts_with = "sharing")]
-    no_forwarding: bool,
+    /// Run the plan that this file stores, with its trace.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "seeds", "seed", "sharing", "plant"])]
+    plan: Option<PathBuf>,
+    /// With `--seed` or `--plan`: store the plan in this file, after `--minimise`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "seeds", "sharing", "plant"])]
+    store: Option<PathBuf>,
     /// Go on after a violation.
     #[arg(long)]
     keep_going: bool,
@@ -51,30 +55,32 @@ struct Args {
 /// the process exits.
 const SEED_TIMEOUT_SECS: u32 = 600;
 
-fn main() -> ExitCode {
+fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     kfs_sim::set_layout(args.layout);
     if let Some(name) = &args.plant {
-        return plant(&args, name);
+        return Ok(plant(&args, name));
+    }
+    if let Some(file) = &args.plan {
+        return run_one(Plan::load(file)?, &args);
     }
     match args.seed {
-        Some(seed) if args.sharing => show(run_sharing(seed, true)),
-        Some(seed) => run_one(seed, args.minimise, args.no_forwarding),
-        None => run_many(&args),
+        Some(seed) if args.sharing => Ok(show(run_sharing(seed, true))),
+        Some(seed) => run_one(Plan::draw(seed), &args),
+        None => Ok(run_many(&args)),
     }
 }
 
-/// Runs one seed and prints its plan and trace.
-fn run_one(seed: u64, tries: usize, no_forwarding: bool) -> ExitCode {
-    let mut plan = Plan::draw(seed);
-    if no_forwarding {
-        (plan.servers.forwarding, plan.setup) = (Forwarding::Never, Setup::Bare);
+/// Runs one plan, and prints it and its trace.
+fn run_one(mut plan: Plan, args: &Args) -> anyhow::Result<ExitCode> {
+    if args.minimise > 0 {
+        plan = minimise(&plan, None, args.minimise);
     }
-    if tries > 0 {
-        plan = minimise(&plan, None, tries);
+    if let Some(file) = &args.store {
+        plan.store(file)?;
     }
     println!("{plan:#?}");
-    show(run(&plan, true))
+    Ok(show(run(&plan, true)))
 }
 
 fn show(report: Report) -> ExitCode {

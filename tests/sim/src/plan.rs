@@ -7,6 +7,7 @@ mod home_dirs;
 mod relay;
 mod scenes;
 mod servers;
+mod stored;
 
 use super::bus::{Net, StalledPartitions};
 use super::counting::{self, Count};

@@ -266,8 +266,8 @@ impl Servers {
         let config = self.config(number);
         let link = (self.link)(number, Arc::new(log.clone()));
         let started = node.enter(|| match self.forwarding {
-            Forwarding::Never => Tasks::start(&config, link),
-            forwarding => Tasks::start_forwarding(&config, link, forwarding == Forwarding::Always),
+            Forwarding::WhenBusy => Tasks::start(&config, link),
+            Forwarding::Always => Tasks::start_forwarding(&config, link),
         });
         match started {
             Ok(tasks) => {

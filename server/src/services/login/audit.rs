@@ -32,11 +32,6 @@ struct Attempts(BTreeMap<AttemptKey, Option<String>>);
 impl Audit {
     /// Logs a failure unless the attempt ends in time.
     pub fn started(&self, ke1: &[u8], attempt: [u8; 16], user: &UserName, credential: &CredentialId) {
-        // A timer would change the schedule of every recorded seed.
-        #[cfg(feature = "simulation")]
-        if proto::simulation::is_on() {
-            return;
-        }
         let (key, who) = ((hash_of(ke1), attempt), identity(user, credential));
         let mut attempts = lock(&self.attempts);
         if attempts.0.len() >= MAX_WATCHED {

@@ -19,16 +19,12 @@ pub struct Servers {
     pub deregister_ms: u64,
     /// The time limit for every operation, in plans whose only fault is a failover.
     pub pause_ms: Option<u64>,
-    #[serde(default)]
     pub forwarding: Forwarding,
 }
 
 /// When the active server forwards downloads to standbys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Forwarding {
-    /// For recorded seeds, whose schedule further records would shift.
-    #[default]
-    Never,
     /// As in production. Few plans read that much.
     WhenBusy,
     Always,
@@ -55,7 +51,7 @@ impl Servers {
         checkpoint_ms: 5_000,
         deregister_ms: 24 * 3_600_000,
         pause_ms: None,
-        forwarding: Forwarding::Never,
+        forwarding: Forwarding::WhenBusy,
     };
 
     /// Draws the servers for `seed`, assigns `faults` to them and adds server faults.

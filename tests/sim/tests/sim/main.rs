@@ -19,6 +19,7 @@ use kfs_sim::{
     Setup, StalledPartitions, Step, minimise, run, run_with,
 };
 use proto::planted::Bug;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -68,39 +69,34 @@ fn random_seeds_break_no_guarantee() {
     assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
 }
 
+fn stored_plans() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("regressions")
+}
+
+fn assert_stored_plans_pass(files: &[PathBuf]) {
+    assert!(!files.is_empty());
+    let load = |number: u64| Plan::load(&files[number as usize]).expect("is a plan");
+    let broken = violations_of(files.len() as u64, load);
+    assert!(broken.is_empty(), "see `cargo sim --plan tests/sim/regressions/SEED.json`:\n{}", broken.join("\n"));
+}
+
 #[test]
 fn a_fallocate_within_a_file_with_unsent_writes_needs_no_request() {
-    let broken = violations_of(2, |number| Plan::draw([619, 642][number as usize]));
-    assert!(broken.is_empty(), "see `cargo sim --seed N`:\n{}", broken.join("\n"));
+    assert_stored_plans_pass(&["619.json", "642.json"].map(|name| stored_plans().join(name)));
 }
-
-/// Seeds that once found bugs. Their plans may have changed since.
-const REGRESSION_SEEDS: &[u64] = &[
-    20_007_961, 166, 2380, 4031, 1_001_228, 1_003_254, 1_005_248, 1_006_180, 1_007_146, 1_008_923, 1_009_847,
-    1_010_869, 1_013_626, 1_014_878, 2_000_096, 4_002_342, 7_005_259, 7_010_085, 7_011_010, 7_014_853, 7_024_370,
-    7_034_701, 7_043_172, 7_045_951, 7_046_510, 7_062_743, 7_128_794, 7_150_609, 8_007_878, 9_009_620, 10_012_147,
-    10_060_457, 10_101_610, 10_108_189, 10_161_336, 12_083_067, 12_123_150, 12_131_110, 14_010_383, 20_000_111,
-    20_000_811, 20_002_192, 20_003_978, 20_006_306, 20_008_675, 20_011_885, 20_025_528, 20_025_584, 20_046_903,
-    20_067_216, 20_085_598, 20_055_729, 20_097_719, 20_101_278, 20_131_406, 20_154_074, 20_361_977, 20_372_548,
-    20_374_679, 42_045_999,
-];
 
 #[test]
-fn seeds_that_have_found_bugs_find_none() {
-    let broken = violations_of(REGRESSION_SEEDS.len() as u64, |number| recorded(REGRESSION_SEEDS[number as usize]));
-    assert!(broken.is_empty(), "see `cargo sim --seed N --no-forwarding`:\n{}", broken.join("\n"));
+fn plans_that_have_found_bugs_find_none() {
+    let entries = std::fs::read_dir(stored_plans()).expect("exists");
+    let mut files = Vec::from_iter(entries.map(|entry| entry.expect("is listed").path()));
+    files.sort();
+    assert_stored_plans_pass(&files);
 }
 
-/// A seed's plan with the schedule and set-up that it was recorded with.
-fn recorded(seed: u64) -> Plan {
-    let mut plan = Plan::draw(seed);
-    (plan.servers.forwarding, plan.setup) = (Forwarding::Never, Setup::Bare);
-    plan
-}
-
-/// The seed's plan without clients or faults.
+/// The seed's plan without clients, faults or the guides' set-up.
 fn empty_plan(seed: u64) -> Plan {
-    let mut plan = recorded(seed);
+    let mut plan = Plan { setup: Setup::Bare, ..Plan::draw(seed) };
+    plan.servers.forwarding = Forwarding::WhenBusy;
     (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
     (plan.net.repeated, plan.net.reply_lost) = (0, 0);
     (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
