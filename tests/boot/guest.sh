@@ -220,7 +220,7 @@ user_unit_syncs_a_folder() {
     systemctl unmask user@.service
     systemctl start user@0.service
     kfs login alice.kfs
-    { manual sync.md 'Sync a folder' sh | grep -e --init && manual sync.md 'Start it at login' sh; } >steps
+    { manual sync.md 'Sync a folder' sh | grep -e --init; manual sync.md 'Start it at login' sh; } >steps
     bash -eux steps
     echo synced >~/Documents/note
     eventually from_server /Documents/note

@@ -129,7 +129,8 @@ impl Cell {
     fn job(&self, script: &str) -> Outcome {
         let limit =
             if harness::cluster::is_root() { "setpriv --bounding-set=-dac_override,-dac_read_search" } else { "" };
-        let finished = self.shell(&format!(r#"{limit} bash -euc "$1""#)).arg(script).run().unwrap();
+        let finished =
+            self.shell(&format!(r#"{limit} bash -euc "$1""#)).arg(harness::command::strict(script)).run().unwrap();
         Outcome { is_ok: finished.code() == 0, text: format!("{}{}", finished.text(), finished.stderr) }
     }
 }

@@ -173,4 +173,7 @@ test_unsafe_moves() {
 . "${3%.sh}/scripts.sh"
 # shellcheck source=transfers/live.sh
 . "${3%.sh}/live.sh"
+# shellcheck source=../src/strict.sh
+. "${3%/*}/../src/strict.sh"
+check_every_statement
 "test_$1"

@@ -1,5 +1,7 @@
 # Shared by record.sh and resume.sh, which run in a cluster's directory with BROKERS and PASSWORD set.
 set -euxo pipefail
+# shellcheck source=../src/strict.sh
+. "$(dirname "$0")/../src/strict.sh"
 export TZ=UTC LC_ALL=C
 umask 022
 # A saved login would remember the path of this file.

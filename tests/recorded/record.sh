@@ -154,4 +154,5 @@ archive() {
     tar -c --format posix --numeric-owner --exclude '*.log' -f data/team.tar devices expected disk.img
 }
 
+check_every_statement
 "$@"

@@ -571,4 +571,5 @@ continued_log() {
     fusermount3 -u mnt/bob
 }
 
+check_every_statement
 "$@"

@@ -49,7 +49,7 @@ fn packages_mount_from_fstab_and_a_purge_keeps_the_data() {
         "-euxo",
         "pipefail",
         "-c",
-        include_str!("packages.sh"),
+        &command::strict(include_str!("packages.sh")),
     ]);
     script.current_dir(scratch.path()).env_clear().env("PATH", "/usr/sbin:/usr/bin").env("HOME", scratch.path());
     script.env("DEBS", artifact("debian")).env("TESTS", TESTS).env("BROKERS", broker.bootstrap());

@@ -126,7 +126,7 @@ END
     # A mount refuses to fork beside another thread, so this hides the emulator's own.
     (
         threads=/proc/$BASHPID/task
-        mount -t tmpfs none $threads && mkdir $threads/main
+        mount -t tmpfs none $threads; mkdir $threads/main
         exec qemu-aarch64 -L "$scratch/arm-root" -p 65536 arm/bin/kfs-mount -f files
     ) &
     timeout 60 sh -c 'until mountpoint -q files; do sleep 1; done'

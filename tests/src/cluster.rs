@@ -167,7 +167,7 @@ impl Cluster {
     /// A bash script that stops at its first error. Further arguments become `$1`, `$2` and so on.
     pub fn shell(&self, script: &str) -> Invocation {
         let mut command = Command::new("bash");
-        self.set_env(command.args(["-euc", script, "script"]));
+        self.set_env(command.args(["-euc", &command::strict(script), "script"]));
         command.into()
     }
 

@@ -84,11 +84,21 @@ pub fn run(command: &mut Command, bound: Duration) -> Result<Finished> {
 /// The timeout of a test script, sized for a busy machine.
 pub const SCRIPT_BOUND: Duration = Duration::from_secs(300);
 
+/// A script for `bash -e` that also ends when a command fails left of `&&`, or succeeds after `!`.
+pub fn strict(script: &str) -> String {
+    // Saves most scripts two processes.
+    if !script.contains("&&") && !script.contains("! ") {
+        return script.to_owned();
+    }
+    let body = r#""$(print_with_checks whole_script | sed '1,2d;$d')""#;
+    format!("{}whole_script() {{\n{script}\n}}\neval {body}", include_str!("strict.sh"))
+}
+
 /// Runs a bash script in `dir`; anything but exit code 0 is an error that shows
 /// what it printed. `$1`, `$2`... are `args`.
 pub fn sh(dir: &Path, script: &str, args: &[&Path]) -> Result<String> {
     let mut command = Command::new("bash");
-    command.args(["-e", "-u", "-o", "pipefail", "-c", script, "script"]).args(args).current_dir(dir);
+    command.args(["-e", "-u", "-o", "pipefail", "-c", &strict(script), "script"]).args(args).current_dir(dir);
     // Fix the locale and disable prompts.
     command.env("LC_ALL", "C.UTF-8").env("GIT_TERMINAL_PROMPT", "0").env("GIT_CONFIG_GLOBAL", git_config()?);
     let finished = run(&mut command, SCRIPT_BOUND)?.done().with_context(|| format!("in {dir:?}:\n{script}"))?;
@@ -106,4 +116,45 @@ pub fn git_config() -> Result<PathBuf> {
         new.persist(&path)?;
     }
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn passes(script: &str) -> bool {
+        sh(run::root(), script, &[]).is_ok()
+    }
+
+    #[test]
+    fn every_failed_statement_fails_its_script() {
+        for script in [
+            "false && true; true",
+            "true && false && true\ntrue",
+            "! true; true",
+            "(! true; true); true",
+            "f() { [ a = b ] && true; true; }; f",
+            "for n in 1 2; do [ $n = 2 ] && true; done",
+            "false && for n in 1; do true; done; true",
+            "false && { true; }; true",
+            "false || { false && true; }; true",
+            "case a in a) false && true ;; esac; true",
+        ] {
+            assert!(!passes(script), "{script}");
+        }
+    }
+
+    #[test]
+    fn conditions_and_quoted_text_keep_their_meaning() {
+        for script in [
+            "true && true; ! false; false && true || true",
+            "if false && true; then exit 1; fi; while false && true; do exit 1; done",
+            "f() { false && true; }; if f; then exit 1; fi; ! f",
+            "true && for n in 1; do true; done; true",
+            "sleep 0 && true & wait $!",
+            "[ \"$(echo 'a && b;')\" = 'a && b;' ]; true && cat <<END | grep -x text\ntext\nEND",
+        ] {
+            assert!(passes(script), "{script}");
+        }
+    }
 }

@@ -139,7 +139,7 @@ async fn git_works_on_a_mount() {
     one.run(
         "export HOME=$PWD GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a GIT_COMMITTER_NAME=a GIT_COMMITTER_EMAIL=a
          git init -q r; cd r; for i in $(seq 50); do echo $i > f$i; done; git add .; git commit -qm one
-         for i in $(seq 20); do echo more >> f$i; done && git commit -qam two; git gc -q; git fsck --strict
+         for i in $(seq 20); do echo more >> f$i; done; git commit -qam two; git gc -q; git fsck --strict
          git checkout -q HEAD~1; test \"$(cat f1)\" = 1; test -z \"$(git status --porcelain)\"
          cd ..; git clone -q r s; diff -r r/f1 s/f1; rm -rf r s",
     )

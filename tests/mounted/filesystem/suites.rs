@@ -12,7 +12,7 @@ use std::time::Duration;
 const PROLOGUE: &str = r#"
     PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
     installed() {
-        command -v "$1" >/dev/null && return
+        if command -v "$1" >/dev/null; then return; fi
         echo "$1 is needed: cargo install --locked $1@$2" >&2
         exit 1
     }

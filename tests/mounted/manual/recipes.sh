@@ -134,12 +134,15 @@ test_updatedb() {
     [[ $(indexed after) = /mnt/kfs/local.txt ]]
 }
 
+. "$TOP/tests/src/strict.sh"
 set -x
 isolate
 if [[ $1 = *_guide ]]; then
     . "$TOP/tests/mounted/manual/guides.sh"
+    check_every_statement
     "test_$1"
 else
+    check_every_statement
     open_page mount/docs/recipes.md
     add_user alice "$ALICE"
     "test_$1"

@@ -38,7 +38,14 @@ pub fn in_namespace_within(bound: Duration, user: &str, script: &str) -> String 
     let dir = scratch.join("dir");
     std::fs::create_dir(&dir).unwrap();
     let mut shell = Command::new("unshare");
-    shell.args(["--mount", "--propagation", "private", "bash", "-euc", &format!("{prologue}\n{script}")]);
+    shell.args([
+        "--mount",
+        "--propagation",
+        "private",
+        "bash",
+        "-euc",
+        &harness::command::strict(&format!("{prologue}\n{script}")),
+    ]);
     cluster.set_env(&mut shell);
     shell.env("SCRATCH", scratch.path()).env("DIR", &dir).env("SOURCE", cluster.source(user));
     shell.env("HELPER", packaging("mount.kfs")).env("UNHELPER", packaging("umount.fuse.kfs"));

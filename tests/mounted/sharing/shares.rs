@@ -47,7 +47,7 @@ impl User {
             r#"export PATH="{programs}:$PATH" HOME="{dir}/home" XDG_RUNTIME_DIR="{dir}/run" XDG_STATE_HOME="{state}" T="{state}"
             login() (cd "$T"; KFS_CONFIG="{dir}/config.toml" KFS_USER={0} KFS_PASSWORD_FILE="{dir}/{0}.password" exec "$@")
             fails() {{ if said=$("${{@:2}}" 2>&1); then return 1; fi; grep -qE -- "$1" <<<"$said"; }}
-            soon() {{ for _ in $(seq 600); do eval "$1" 2>/dev/null && return; sleep 0.1; done; return 1; }}
+            soon() {{ for _ in $(seq 600); do if eval "$1" 2>/dev/null; then return; fi; sleep 0.1; done; return 1; }}
             set -x"#,
             self.name
         );
