@@ -152,23 +152,39 @@ need_minio() {
     command -v micromamba >/dev/null && micromamba create -qy -p "$PWD/target/minio" -c conda-forge minio-server </dev/null
 }
 
-# Puts the virtual environment $1 first in PATH, and creates it if necessary. Returns 77 if Python is too old.
+# Prints a program that runs Python $1, from conda-forge if necessary. Fails if that is impossible.
+find_python() {
+    local dir=$PWD/target/python-$1/conda program
+    # A version manager's wrapper may exist, and still refuse to run.
+    for program in $(type -ap "python$1") "$dir/bin/python"; do
+        if "$program" -c 'import ensurepip' &>/dev/null; then
+            echo "$program"
+            return
+        fi
+    done
+    command -v micromamba >/dev/null && micromamba create -qy -p "$dir" -c conda-forge "python=$1" </dev/null >&2 &&
+        echo "$dir/bin/python"
+}
+
+# Puts the virtual environment $1 first in PATH, and creates it if necessary. It has Python $2, or else the version in
+# .python-version. Returns 77 if that Python is missing.
 need_virtual_environment() {
-    if ! "$1/bin/python" -m pip --version &>/dev/null; then
-        python3 -c 'import ensurepip' 2>/dev/null || need_packages python3 python3-venv
-        if ! python3 -c 'import sys; sys.exit(sys.version_info < (3, 14))'; then
-            echo "SKIPPED: the Python package needs python3 in version 3.14 or newer." >&2
+    local version=${2:-$(<.python-version)} python
+    if ! "$1/bin/python$version" -m pip --version &>/dev/null; then
+        if ! python=$(find_python "$version"); then
+            echo "SKIPPED: this step needs python$version with its module venv, or micromamba." >&2
             return 77
         fi
-        python3 -m venv --clear "$1" || return
+        "$python" -m venv --clear "$1" || return
     fi
     export PATH=$1/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1
 }
 
-# Puts a Python in PATH that has the source of mount/python and its optional dependencies $1.
+# Puts a Python in PATH that has the source of mount/python and its optional dependencies $1. $2 selects another version.
 need_python() {
     local dir=$PWD/target/python
-    need_virtual_environment "$dir" || return
+    [[ -z ${2:-} || $2 = "$(<.python-version)" ]] || dir+=-$2/environment
+    need_virtual_environment "$dir" "${2:-}" || return
     cmp -s mount/python/pyproject.toml "$dir/$1.installed" && return
     echo "Installing the Python package's $1 dependencies in $dir" >&2
     python -m pip install --quiet --editable "mount/python[$1]" </dev/null &&

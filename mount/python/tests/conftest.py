@@ -26,7 +26,9 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Tier quick lacks the libraries that the comparison imports."""
+    """Tier quick lacks the libraries that the comparison imports. Only its own environment has h5py."""
+    if collection_path.name == "test_hdf5.py":
+        return True
     return (collection_path.name == "test_comparison.py" and "ci" not in config.getoption("--tier").split(",")) or None
 
 

@@ -1,25 +1,17 @@
-"""Runs each library's job on kfs and on fsspec's local filesystem, and compares the results and the file names.
+"""Compares the jobs of data libraries on kfs and on a disk."""
 
-A job runs twice, the second time with less data, so it writes, overwrites and reads.
-"""
-
-import functools
 import gc
 import gzip
-import multiprocessing
 import re
 import sys
 import tarfile
 import zipfile
-from concurrent.futures import ProcessPoolExecutor
 from io import BytesIO
 from pathlib import Path
 
-import dask
 import dask.dataframe as dd
 import duckdb
 import fsspec
-import h5py
 import numpy as np
 import pandas as pd
 import polars as pl
@@ -29,12 +21,10 @@ import pyarrow.feather as feather
 import pytest
 import xarray as xr
 import zarr
+from comparison import MARKS, compare, grid, netcdf, stopping_workers, workers
 from support import run
 
-pytestmark = [
-    pytest.mark.ci,
-    pytest.mark.filterwarnings("error::kfs.DiscardedWarning", "ignore:Consolidated metadata"),
-]
+pytestmark = MARKS
 JOBS = []
 
 
@@ -47,25 +37,10 @@ def frame(rows):
     return pd.DataFrame({"region": [f"r{row % (rows // 3)}" for row in range(rows)], "total": range(rows)})
 
 
-def grid(rows):
-    return xr.Dataset({"heat": (("x", "y"), np.arange(rows * 4.0).reshape(rows, 4))}, {"x": range(rows)})
-
-
-@functools.cache
-def pool():
-    """Workers that Dask starts itself would import the libraries again for each computation."""
-    return ProcessPoolExecutor(2, multiprocessing.get_context("spawn"))
-
-
-def workers():
-    return dask.config.set(scheduler="processes", pool=pool())
-
-
 @pytest.fixture(scope="module", autouse=True)
 def stop_workers(dev):
-    yield
-    pool().shutdown()
-    pool.cache_clear()
+    with stopping_workers():
+        yield
 
 
 @job
@@ -89,30 +64,7 @@ def xarray_zarr(fs, url, rows):
 
 @job
 def xarray_netcdf(fs, url, rows):
-    results = []
-    for engine, mode in [("h5netcdf", "wb"), ("h5netcdf", "w+b"), ("scipy", "wb")]:
-        with fs.open(f"{url}/grid.nc", mode) as file:
-            grid(rows).to_netcdf(file, engine=engine)
-        with fs.open(f"{url}/grid.nc") as file, xr.open_dataset(file, engine=engine) as dataset:
-            results.append(dataset.to_dict())
-    return results
-
-
-@job
-def xarray_netcdf_on_dask_workers(fs, url, rows):
-    fs.pipe(f"{url}/grid.nc", bytes(grid(rows).to_netcdf(engine="h5netcdf")))
-    with workers(), fs.open(f"{url}/grid.nc") as file:
-        return xr.open_dataset(file, engine="h5netcdf", chunks={"x": 3}).heat.sum("y").compute().to_dict()
-
-
-@job
-def hdf5(fs, url, rows):
-    with fs.open(f"{url}/data.h5", "wb") as file, h5py.File(file, "w") as store:
-        store["large"] = np.arange(rows * 40_000)
-    with fs.open(f"{url}/data.h5", "r+b") as file, h5py.File(file, "r+") as store:
-        store["small"] = store["large"][-rows:]
-    with fs.open(f"{url}/data.h5") as file, h5py.File(file) as store:
-        return store["large"][:].sum(), store["small"][:].tolist()
+    return netcdf("scipy", "wb", fs, url, rows)
 
 
 @job
@@ -207,15 +159,7 @@ def gzip_and_tar(fs, url, rows):
 
 @pytest.mark.parametrize("job", JOBS, ids=lambda job: job.__name__)
 def test_kfs_gives_the_results_of_a_disk(fs, top, tmp_path, monkeypatch, job):
-    def results(fs, url):
-        top = fs._strip_protocol(url)
-        return [(job(fs, url, rows), [name.removeprefix(top) for name in fs.find(top)]) for rows in (9, 6)]
-
-    # For `file://`, some libraries would bypass fsspec.
-    monkeypatch.setitem(fsspec.config.conf, "local", {"auto_mkdir": True})
-    expected = results(fsspec.filesystem("local"), f"local://{tmp_path}")
-    assert expected[0][0] != expected[1][0]
-    assert results(fs, f"kfs://{top}") == expected
+    compare(job, fs, top, tmp_path, monkeypatch)
 
 
 def test_the_guides_examples_run(fs, tmp_path, monkeypatch):
