@@ -6,6 +6,7 @@
 use super::wire::{self, Position, Request};
 use kfs_base::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::cmp;
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufReader, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -46,6 +47,8 @@ struct Held {
     connection: Arc<Connection>,
     frame: Vec<u8>,
     positions: Vec<Position>,
+    /// Whether the connection's previous fetch had other offsets.
+    has_moved: bool,
 }
 
 impl LongPoll {
@@ -99,11 +102,14 @@ impl Connection {
 
     fn forward_requests(self: &Arc<Self>) -> io::Result<()> {
         let mut requests = BufReader::new(&self.client);
+        let mut last_sum = 0;
         loop {
             let frame = wire::read_frame(&mut requests)?;
             match wire::request(&frame) {
                 Some(Request::Fetch(positions)) if requests.buffer().is_empty() => {
-                    self.hold(frame, positions)?;
+                    let sum = positions.iter().map(|position| position.offset).fold(0, i64::wrapping_add);
+                    self.hold(Held { connection: self.clone(), frame, positions, has_moved: sum != last_sum })?;
+                    last_sum = sum;
                     continue;
                 }
                 Some(Request::Produce(append)) => {
@@ -120,9 +126,9 @@ impl Connection {
     }
 
     /// Sends the fetch on when it can return a record, when the client sends more, or after [`MAX_HOLD`].
-    fn hold(self: &Arc<Self>, frame: Vec<u8>, positions: Vec<Position>) -> io::Result<()> {
+    fn hold(self: &Arc<Self>, fetch: Held) -> io::Result<()> {
         let timeout = Timespec::try_from(MAX_HOLD).map_err(io::Error::other)?;
-        lock(&self.fetches).add(Held { connection: self.clone(), frame, positions });
+        lock(&self.fetches).add(fetch);
         // A signal only ends the hold early.
         let _ = poll(&mut [PollFd::new(&self.client, PollFlags::IN)], Some(&timeout));
         lock(&self.fetches).release(|held| Arc::ptr_eq(&held.connection, self));
@@ -150,7 +156,13 @@ impl Connection {
 
 impl Fetches {
     fn add(&mut self, fetch: Held) {
-        if fetch.positions.iter().any(|position| position.offset < self.end_of(position)) {
+        let may_have_records = |position: &Position| match position.offset.cmp(&self.end_of(position)) {
+            cmp::Ordering::Less => true,
+            cmp::Ordering::Equal => false,
+            // The proxy has missed a reply, because a producer left before it. More records may follow.
+            cmp::Ordering::Greater => fetch.has_moved,
+        };
+        if fetch.positions.iter().any(may_have_records) {
             fetch.send();
         } else {
             self.held.push(fetch);
@@ -247,6 +259,7 @@ mod tests {
             connection: connection.clone(),
             frame: Vec::new(),
             positions: vec![at(0, 0), at(1, offset)],
+            has_moved: true,
         };
         let mut fetches = Fetches::default();
         fetches.advance(at(1, 5));
@@ -258,6 +271,10 @@ mod tests {
         assert_eq!(fetches.held.len(), 1);
         fetches.advance(at(1, 6));
         assert!(fetches.held.is_empty());
+        fetches.add(fetch(7));
+        assert!(fetches.held.is_empty(), "a consumer of records that the proxy has missed goes on");
+        fetches.add(Held { has_moved: false, ..fetch(7) });
+        assert_eq!(fetches.held.len(), 1);
     }
 
     #[tokio::test]
