@@ -2,15 +2,43 @@
 # `set -e` ignores a failure left of `&&`, and a command that starts with `!`. This makes them end the script too.
 
 # Prints the named functions, or all, with a check of the status after each such statement. In a condition, the check only
-# passes the status on. Bash prints a statement's first and last line with the same indentation, and ends it with `;`
-# unless it is the last of a group.
+# passes the status on. Bash indents each block by four spaces, which shows where a statement ends.
 print_with_checks() {
     declare -f "$@" | awk '
-        { match($0, /^ */); depth = RLENGTH }
-        is_open[depth + 4] && /^ +(}|;;)/ { print "(exit $?)" }
-        { print; is_open[depth + 4] = 0 }
-        / && |^[ (]*! / { is_open[depth] = 1 }
-        is_open[depth] && /;$/ && !/(^|[ (])for [A-Za-z_]+ in / { print "(exit $?);"; is_open[depth] = 0 }'
+        heredoc_end != "" {
+            print
+            if ($0 == heredoc_end) heredoc_end = ""
+            next
+        }
+        {
+            line = line $0
+            code = line
+            gsub(/\\.|\047[^\047]*\047|"([^"\\]|\\.)*"/, "", code)
+        }
+        code ~ /[\047"]/ { line = line "\n"; next }
+        code ~ /[^<]<<([^<]|$)/ && match(line, /[^<]<<-?\047?[A-Z]+/) {
+            heredoc_end = substr(line, RSTART + 1, RLENGTH - 1)
+            gsub(/[^A-Z]/, "", heredoc_end)
+        }
+        # Bash 5.2 drops the 1 of `1<>`.
+        code ~ / <> / { gsub(/ <> /, " 1<> ", line) }
+        {
+            match(line, /^ */)
+            depth = RLENGTH
+            continues = code ~ /^ *(}|;;|(do|done|fi|else|elif|esac)([ ;]|$))/
+            ended = continues ? depth + 4 : depth
+            if (is_open[ended]) print "(exit $?)"
+            is_open[ended] = 0
+            print line
+            line = ""
+        }
+        code ~ / && |(^ *|[(|&] )! / { is_open[depth] = 1 }
+        END {
+            if (line == "") exit
+            print "strict.sh cannot pair the quotes from here on; simplify them: " substr(line, 1, 80) >"/dev/stderr"
+            # A syntax error, so that the first part cannot pass alone.
+            print "fi fi\n}"
+        }'
 }
 
 # Adds the checks to all functions that are defined so far.
