@@ -11,6 +11,7 @@ pub use faults::Faults;
 use anyhow::{Context, Result};
 use faults::Control;
 use frames::FrameCounter;
+use kfs_base::mutex::lock;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,6 +26,9 @@ const PIECE_BYTES: usize = 64 << 10;
 const MAX_PIECES: usize = 1024;
 /// The listen backlog of a Kafka broker.
 const LISTEN_QUEUE: i32 = 50;
+/// A reply this late and this small ends an idle consumer's poll. Any record would make it larger.
+const EMPTY_POLL_WAIT: Duration = Duration::from_millis(450);
+const EMPTY_POLL_BYTES: usize = 120;
 
 /// The latency and bandwidth of a simulated link.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -57,7 +61,7 @@ pub struct Usage {
     /// Meaningful only for Kafka without TLS.
     pub requests: u64,
     /// The longest chain of exchanges in which each began after the previous one had ended, over all connections.
-    /// TCP's handshakes do not count. Not for [`Distance::NONE`].
+    /// TCP's handshakes and the polls of idle consumers do not count. Not for [`Distance::NONE`].
     pub round_trips: u64,
 }
 
@@ -204,16 +208,26 @@ fn join(
     for stream in [&client, &upstream] {
         stream.set_nodelay(true)?;
     }
-    relay(client.try_clone()?, upstream.try_clone()?, connection, [up.clone(), down.clone()])?;
-    relay(upstream, client, connection, [down, up])
+    let asked_at = Arc::new(Mutex::new(Instant::now()));
+    let answered_since = asked_at.clone();
+    let request_counts = move |_: &[u8], due: Instant| {
+        *lock(&asked_at) = due;
+        true
+    };
+    let reply_counts =
+        move |piece: &[u8], _| piece.len() > EMPTY_POLL_BYTES || lock(&answered_since).elapsed() < EMPTY_POLL_WAIT;
+    relay(client.try_clone()?, upstream.try_clone()?, connection, [up.clone(), down.clone()], request_counts)?;
+    relay(upstream, client, connection, [down, up], reply_counts)
 }
 
-/// Forwards one direction of a connection until it closes.
+/// Forwards one direction of a connection until it closes. `counts` gets each piece and the time when it is due, and
+/// tells whether it continues a chain of round trips.
 fn relay(
     from: TcpStream,
     mut to: TcpStream,
     connection: u64,
     [direction, back]: [Arc<LinkDirection>; 2],
+    counts: impl Fn(&[u8], Instant) -> bool + Send + 'static,
 ) -> std::io::Result<()> {
     if direction.distance == Distance::NONE {
         // Saves a thread and a copy on each of a fleet's hundreds of connections.
@@ -229,8 +243,9 @@ fn relay(
         direction.read(from, connection, |piece| {
             let sent_at = direction.reserve(piece.len());
             let round_trip = direction.distance.round_trip + direction.control.faults().delay;
-            let hops = back.hops.load(Ordering::Relaxed) + 1;
-            let is_open = pieces.send((sent_at + round_trip / 2, hops, piece.to_vec())).is_ok();
+            let due = sent_at + round_trip / 2;
+            let hops = if counts(piece, due) { back.hops.load(Ordering::Relaxed) + 1 } else { 0 };
+            let is_open = pieces.send((due, hops, piece.to_vec())).is_ok();
             thread::sleep(sent_at.saturating_duration_since(Instant::now()).saturating_sub(MAX_QUEUE_DELAY));
             is_open
         });

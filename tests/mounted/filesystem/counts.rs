@@ -8,23 +8,17 @@ use std::path::Path;
 const FILES: u64 = 200;
 const DIRS: u64 = 10;
 
-/// Checks that `script` raises the counters by at most `limits`. `$2` is the attempt number. Retries because a mount's
-/// leases expire if it gets no CPU for 8 s.
+/// Checks that `script` raises the counters by at most `limits`.
 fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, limits: &[(&str, u64)]) {
-    let counters = || Vec::from_iter(limits.iter().map(|(name, _)| shared().counter(mount, name).unwrap()));
-    let mut costs = Vec::new();
-    for round in 0..5 {
-        let run = |script| sh(mount.path(), script, &[archive, round.to_string().as_ref()]).unwrap();
-        run(before);
-        let then = counters();
-        run(script);
-        let cost = Vec::from_iter(counters().iter().zip(then).map(|(now, then)| now - then));
-        if cost.iter().zip(limits).all(|(cost, (_, limits))| cost <= limits) {
-            return;
-        }
-        costs.push(cost);
+    let counters = || shared().mount_status(mount).unwrap()["client"]["counters"].take();
+    sh(mount.path(), before, &[archive]).unwrap();
+    let then = counters();
+    sh(mount.path(), script, &[archive]).unwrap();
+    let now = counters();
+    for (name, limit) in limits {
+        let cost = now[name].as_u64().unwrap() - then[name].as_u64().unwrap();
+        assert!(cost <= *limit, "`{script}` costs {cost} {name}, and not {limit}");
     }
-    panic!("`{script}` costs {costs:?}, and not {limits:?}");
 }
 
 #[test]
@@ -37,9 +31,9 @@ fn tar_rm_ls_and_git_status_stay_within_their_request_budgets() {
     sh(scratch.path(), &make, &[]).unwrap();
     let (mount, archive) = (mounted("counts"), scratch.join("tree.tar"));
 
-    let unpacks = ("mkdir t$2", "tar -xf \"$1\" -C t$2 && sync t$2");
+    let unpacks = ("mkdir t0", "tar -xf \"$1\" -C t0 && sync t0");
     costs_at_most(&mount, unpacks, &archive, &[("records_sent", FILES * 12 / 10 + DIRS), ("waits", 10 + 1)]);
-    let removes = ("mkdir r$2 && tar -xf \"$1\" -C r$2 && sync r$2", "rm -rf r$2 && sync .");
+    let removes = ("mkdir r0 && tar -xf \"$1\" -C r0 && sync r0", "rm -rf r0 && sync .");
     costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10)]);
 
     // Without `--no-optional-locks`, git would write its index.

@@ -2,12 +2,11 @@
 
 use crate::{mounted, shared};
 use harness::tree::Random;
-use harness::{Scratch, command};
+use harness::{Scratch, sh};
 use rustix::fs::{FallocateFlags, SeekFrom, copy_file_range, fallocate, seek};
 use rustix::io::Errno;
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::process::Command;
 
 const KEEP: FallocateFlags = FallocateFlags::KEEP_SIZE;
 const PUNCH: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(KEEP);
@@ -79,9 +78,11 @@ fn programs_copy_without_reading() {
     assert_eq!(copy_file_range(&from, Some(&mut 9_000_000), &to, Some(&mut 0), 10), Ok(0));
     assert_eq!(copy_file_range(&to, Some(&mut 0), &from, Some(&mut 0), 10), Err(Errno::BADF));
     let other = shared().mount("copies").unwrap();
-    let mut shell = Command::new("sh");
-    shell.args(["-euc", "cp from copy && cmp from copy"]).current_dir(other.path());
-    command::run(&mut shell, command::SCRIPT_BOUND).unwrap().done().unwrap();
+    let counter = |name| shared().counter(&other, name).unwrap();
+    sh(other.path(), "cp from copy; sync copy", &[]).unwrap();
+    assert_eq!(["chunks_downloaded", "chunks_uploaded"].map(counter), [0, 0]);
+    sh(other.path(), "cmp from copy", &[]).unwrap();
+    assert!(counter("chunks_downloaded") > 0, "the counter misses reads");
     assert!(fs::read(mount.join("copy")).unwrap() == content);
 }
 
@@ -106,9 +107,7 @@ fn programs_find_holes_and_keep_them() {
     assert!(blocks("sparse") < 100, "{} blocks", blocks("sparse"));
     let script =
         "cp --sparse=auto sparse copy && tar -Scf t.tar sparse && rm sparse && tar -xf t.tar && cmp sparse copy";
-    let mut shell = Command::new("sh");
-    shell.args(["-euc", script]).current_dir(mount.path());
-    command::run(&mut shell, command::SCRIPT_BOUND).unwrap().done().unwrap();
+    sh(mount.path(), script, &[]).unwrap();
     for name in ["sparse", "copy"] {
         assert!(blocks(name) < 200, "{name} has {} blocks", blocks(name));
         assert_eq!(fs::metadata(mount.join(name)).unwrap().len(), (1 << 30) + 10_000);

@@ -108,8 +108,7 @@ fn sqlite_keeps_its_databases_whole() {
             # A process killed in a transaction leaves a journal, which the next process rolls back.
             printf 'PRAGMA cache_size = 5;\nBEGIN;\nUPDATE counter SET n = 0;\nUPDATE log SET content = randomblob(900);\n.shell kill -9 $PPID\n' |
                 sqlite3 db || [ $? = 137 ]
-            [ "$MODE" = wal ]
-        [ -s db-wal ] || [ -s db-journal ]
+            if [ "$MODE" = wal ]; then [ -s db-wal ]; else [ -s db-journal ]; fi
             check db 50
             sqlite3 -bail db "DELETE FROM log WHERE n % 2; VACUUM; PRAGMA integrity_check" | grep -qx ok
             [ "$(sqlite3 db 'SELECT count(*) FROM log')" = 25 ]

@@ -9,7 +9,6 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 
 const USER: &str = "round-trips";
-const ATTEMPTS: usize = 12;
 
 #[test]
 #[ignore = "needs Apache Kafka"]
@@ -95,16 +94,14 @@ for count, page in enumerate(random.sample(range(1024), 1024)):
         (30, 1, r#"rm -rf "$LOCAL"; cp -r .kfs-history/s/small "$LOCAL""#),
         (45, 6, r#"rm -rf "$LOCAL"; kfs get /image "$LOCAL" --brokers "$BROKERS" --credential "$CREDENTIAL""#),
     ] {
-        let is_within_limits = |_| {
-            let far = mount(link.address());
-            link.take_usage();
-            run(&far, script);
-            let Usage { round_trips, received_bytes, .. } = link.take_usage();
-            far.unmount().unwrap();
-            eprintln!("{script}: {round_trips} round trips, {} KiB", received_bytes >> 10);
-            round_trips <= max_round_trips && received_bytes <= max_mib << 20
-        };
-        assert!((0..ATTEMPTS).any(is_within_limits), "{script} exceeds {max_round_trips} round trips or {max_mib} MiB");
+        let far = mount(link.address());
+        link.take_usage();
+        run(&far, script);
+        let Usage { round_trips, received_bytes, .. } = link.take_usage();
+        far.unmount().unwrap();
+        eprintln!("{script}: {round_trips} round trips, {} KiB", received_bytes >> 10);
+        assert!(round_trips <= max_round_trips, "{script} takes {round_trips} round trips, not {max_round_trips}");
+        assert!(received_bytes <= max_mib << 20, "{script} receives {received_bytes} bytes, not {max_mib} MiB");
     }
 }
 
@@ -167,15 +164,11 @@ fn start_cluster(kafka: &Kafka) -> (Cluster, PathBuf) {
     (cluster, credential)
 }
 
-/// Tries again because idle consumers' polls lengthen the chain while an overloaded machine delays the work.
-fn takes_at_most<T>(link: &DelayProxy, what: &str, limit: u64, work: impl Fn() -> T) -> T {
-    for _ in 0..ATTEMPTS {
-        link.take_usage();
-        let (result, round_trips) = (work(), link.take_usage().round_trips);
-        eprintln!("{what}: {round_trips} round trips");
-        if (1..=limit).contains(&round_trips) {
-            return result;
-        }
-    }
-    panic!("{what} takes more than {limit} round trips");
+fn takes_at_most<T>(link: &DelayProxy, what: &str, limit: u64, work: impl FnOnce() -> T) -> T {
+    link.take_usage();
+    let result = work();
+    let round_trips = link.take_usage().round_trips;
+    eprintln!("{what}: {round_trips} round trips of {limit}");
+    assert!((1..=limit).contains(&round_trips), "{what} takes {round_trips} round trips, not {limit}");
+    result
 }

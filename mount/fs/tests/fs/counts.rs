@@ -52,14 +52,9 @@ async fn waited<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, u64) {
     (done, waits(fs) - before)
 }
 
-/// Checks that `work` is served from the cache. Retries because leases expire if this process stalls for 8 s.
+/// Checks that `work` is served from the cache.
 async fn costs_nothing(fs: &Fs, work: impl AsyncFn()) {
-    for _ in 0..10 {
-        if cost(fs, work()).await.1 == NOTHING {
-            return;
-        }
-    }
-    panic!("it costs something each time");
+    assert_eq!(cost(fs, work()).await.1, NOTHING);
 }
 
 /// Creates `count` small files, each with its name as its content.
@@ -123,18 +118,10 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
         made.await.expect("makes");
     }
 
-    // Retry, because a stall of 8 s expires the leases and causes extra requests.
-    let mut tries = Vec::new();
-    let fs = loop {
-        let fs = cluster.fs().await;
-        let ((count, first), waits) = waited(&fs, cost(&fs, list(&fs, dir))).await;
-        assert_eq!(count as u64, NAMES);
-        if first.requests.max(waits) <= 1 + NAMES / 1000 {
-            break fs;
-        }
-        tries.push((first, waits));
-        assert!(tries.len() < 5, "{tries:?}");
-    };
+    let fs = cluster.fs().await;
+    let ((count, first), waits) = waited(&fs, cost(&fs, list(&fs, dir))).await;
+    assert_eq!(count as u64, NAMES);
+    assert!(first.requests.max(waits) <= 1 + NAMES / 1000, "{first:?}, {waits} waits");
     costs_nothing(&fs, async || assert_eq!(list(&fs, dir).await as u64, NAMES)).await;
     costs_nothing(&fs, async || {
         for number in 0..NAMES {

@@ -95,22 +95,13 @@ async fn drain_client(fs: &Fs) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// Repeats `work` until it costs at most `max_records`. A stall can split a batch, and session renewals add records.
-async fn costs_at_most(fs: &Fs, max_records: u64, mut work: impl AsyncFnMut(u64)) {
-    let mut costs = Vec::new();
-    for round in 0..10 {
-        let ((), (records, waits)) = cost(fs, async {
-            work(round).await;
-            drain_client(fs).await;
-        })
-        .await;
-        assert!(waits <= 10, "{waits} waits, {records} records");
-        if records <= max_records {
-            return;
-        }
-        costs.push(records);
-    }
-    panic!("{costs:?} records, and not {max_records}");
+async fn costs_at_most(fs: &Fs, max_records: u64, work: impl AsyncFnOnce()) {
+    let ((), (records, waits)) = cost(fs, async {
+        work().await;
+        drain_client(fs).await;
+    })
+    .await;
+    assert!(waits <= 10 && records <= max_records, "{waits} waits, {records} records");
 }
 
 /// The rename and the chmod happen before the write's reply arrives.
@@ -188,7 +179,7 @@ async fn unpacking_a_small_file_costs_one_record() {
     let cluster = TestCluster::with_durable_log().await;
     let fs = cluster.fs().await;
     let top = delegated_dir(&fs, "top").await;
-    costs_at_most(&fs, 1, async |round| unpack(&fs, top, &format!("file {round}")).await).await;
+    costs_at_most(&fs, 1, async || unpack(&fs, top, "file").await).await;
 }
 
 #[kfs_macros::simulated_test]
@@ -196,45 +187,36 @@ async fn mode_and_times_set_after_close_share_the_files_record() {
     let cluster = TestCluster::with_durable_log().await;
     let (fs, p) = (cluster.fs().await, &wait_limit());
     let top = delegated_dir(&fs, "top").await;
-    let mut tries = Vec::new();
-    while tries.last() != Some(&(1, 0)) {
-        assert!(tries.len() < 10, "{tries:?}");
-        let name = format!("file {}", tries.len());
-        let work = async {
-            let how = CreateHow::default();
-            let (stat, opened) = fs.files().create(CALLER, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
-            fs.files().write(opened.handle, 0, &content(&name), p).await.expect("writes");
-            fs.files().flush(opened.handle, p).await.expect("closes");
-            fs.files().release(opened.handle).expect("closes");
-            fs.attributes()
-                .setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p)
-                .await
-                .expect("sets the mode");
-            let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
-            fs.attributes().setattr(stat.ino, times, p).await.expect("sets times");
-            drain_client(&fs).await;
-        };
-        tries.push(cost(&fs, work).await.1);
-        assert_unpacked(&fs, top, &name).await;
-    }
+    let name = "file";
+    let work = async {
+        let how = CreateHow::default();
+        let (stat, opened) = fs.files().create(CALLER, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
+        fs.files().write(opened.handle, 0, &content(name), p).await.expect("writes");
+        fs.files().flush(opened.handle, p).await.expect("closes");
+        fs.files().release(opened.handle).expect("closes");
+        fs.attributes()
+            .setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p)
+            .await
+            .expect("sets the mode");
+        let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
+        fs.attributes().setattr(stat.ino, times, p).await.expect("sets times");
+        drain_client(&fs).await;
+    };
+    assert_eq!(cost(&fs, work).await.1, (1, 0));
+    assert_unpacked(&fs, top, name).await;
 }
 
-/// Retries because the delegation expires if this process stalls for 8 s.
 #[kfs_macros::simulated_test]
 async fn a_small_file_costs_no_wait_and_fsync_costs_one_wait() {
     let cluster = TestCluster::with_durable_log().await;
     let (fs, p) = (cluster.fs().await, &wait_limit());
     let dir = delegated_dir(&fs, "dir").await;
     let (_, log) = fs.files().create(CALLER, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
-    let mut tries = Vec::new();
-    while tries.last() != Some(&(0, 1)) {
-        assert!(tries.len() < 10, "{tries:?}");
-        let ((), (_, unpacked)) = cost(&fs, unpack(&fs, dir, &format!("f{}", tries.len()))).await;
-        fs.files().write(log.handle, 0, &content("log"), p).await.expect("writes");
-        let (synced, (_, waits)) = cost(&fs, fs.files().fsync(log.handle, p)).await;
-        synced.expect("syncs");
-        tries.push((unpacked, waits));
-    }
+    let ((), (_, unpacked)) = cost(&fs, unpack(&fs, dir, "file")).await;
+    fs.files().write(log.handle, 0, &content("log"), p).await.expect("writes");
+    let (synced, (_, waits)) = cost(&fs, fs.files().fsync(log.handle, p)).await;
+    synced.expect("syncs");
+    assert_eq!((unpacked, waits), (0, 1));
 }
 
 #[kfs_macros::simulated_test]
@@ -244,8 +226,8 @@ async fn a_small_file_is_copied_as_one_record() {
     let (top, p) = (delegated_dir(&fs, "top").await, &wait_limit());
     unpack(&fs, top, "from").await;
     let from = fs.names().lookup(top, b"from", p).await.expect("is there").ino;
-    costs_at_most(&fs, 1, async |round| {
-        let name = format!("to {round}");
+    costs_at_most(&fs, 1, async || {
+        let name = "to";
         let source = fs.files().open(from, false, p).await.expect("opens").handle;
         let (stat, to) =
             fs.files().create(CALLER, top, name.as_bytes(), 0o600, CreateHow::default(), p).await.expect("makes");
@@ -270,8 +252,8 @@ async fn a_tree_is_unpacked_without_waiting() {
 
     let (own, mut top, mut dirs) = (delegated_dir(&fs, "own").await, 0, Vec::new());
     // Allow 1.2 records per file and one per directory.
-    costs_at_most(&fs, FILES * 6 / 5 + DIRS, async |round| {
-        let name = format!("top {round}");
+    costs_at_most(&fs, FILES * 6 / 5 + DIRS, async || {
+        let name = "top";
         fs.names().lookup(own, name.as_bytes(), p).await.expect_err("is not there");
         top = fs.names().mkdir(CALLER, own, name.as_bytes(), 0o755, p).await.expect("makes").ino;
         dirs.clear();

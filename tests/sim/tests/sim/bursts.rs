@@ -6,6 +6,7 @@ use kfs_sim::{Mount, Plan, Script};
 use proto::message::{Outcome, Refusal, View};
 use proto::{Ino, Name};
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -166,20 +167,19 @@ fn a_reader_of_many_entries_gets_a_leased_turn() {
     with_bursts(true, async |writer, reader, dir| {
         let closed = &Cell::new(0);
         fill(&writer.fs, dir, "first", 300, &Cell::new(0)).await;
-        let stat_all = async {
+        let waits_of = async |numbers: Range<u32>| {
             let before = reader.fs.client().status().counters.waits;
-            for number in 0..300 {
-                reader
-                    .fs
-                    .names()
-                    .lookup(dir, format!("first{number}").as_bytes(), &wait_limit())
-                    .await
-                    .expect("exists");
+            for number in numbers {
+                let name = format!("first{number}");
+                reader.fs.names().lookup(dir, name.as_bytes(), &wait_limit()).await.expect("exists");
             }
-            (reader.fs.client().status().counters.waits - before, closed.get())
+            reader.fs.client().status().counters.waits - before
         };
-        let (cost, (waits, files)) = tokio::join!(fill(&writer.fs, dir, "a", 3 * FILES, closed), stat_all);
-        assert!(waits <= 45 && files < 3 * FILES, "the reader took {waits} waits and {files} files");
+        let stat_all = async { (waits_of(0..30).await, waits_of(30..300).await, closed.get()) };
+        let (cost, (early, later, files)) = tokio::join!(fill(&writer.fs, dir, "a", 3 * FILES, closed), stat_all);
+        // Each lookup waits until the writer pauses, after two renewals of its burst. The rest come from the cache.
+        assert!(early <= 30 && later == 0, "the reader took {early} waits, and then {later}");
+        assert!(files < 3 * FILES, "the reader has waited for the whole burst");
         assert!(cost.waits <= 30 && cost.round_trips <= 90, "{cost:?}");
     });
 }
