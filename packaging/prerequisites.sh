@@ -155,6 +155,7 @@ need_minio() {
 # Prints a program that runs Python $1, from conda-forge if necessary. Fails if that is impossible.
 find_python() {
     local dir=$PWD/target/python-$1/conda program
+    [ ! -x "/usr/bin/python$1" ] || need_packages "python$1-venv" >&2
     # A version manager's wrapper may exist, and still refuse to run.
     for program in $(type -ap "python$1") "$dir/bin/python"; do
         if "$program" -c 'import ensurepip' &>/dev/null; then

@@ -9,6 +9,7 @@ import zipfile
 from io import BytesIO
 from pathlib import Path
 
+import dask
 import dask.dataframe as dd
 import duckdb
 import fsspec
