@@ -49,6 +49,51 @@ find_targets() {
         done
 }
 
+# The checks that need no build of kfs.
+check_style() {
+    cargo fmt --all --check && cargo tidy --quiet --locked
+}
+
+# Prints the package of each file on stdin, by cargo's metadata in $1. A file of the mounted tests gives `module NAME`
+# instead, and a file outside the packages `pages`, `python` or `all`.
+packages_of() {
+    local file directories
+    directories=$(jq -r '.workspace_root as $top | .packages[] | select(.source == null)
+        | "\(.manifest_path | ltrimstr($top + "/") | rtrimstr("Cargo.toml")) \(.name)"' "$1" | LC_ALL=C sort -r)
+    while read -r file; do
+        case $file in
+        mount/docs/python.md | mount/python/tests/*comparison.py | mount/python/tests/test_hdf5.py) echo python ci ;;
+        mount/python/* | .python-version) echo python ;;
+        mount/docs/spec/guarantees.md) echo module guarantees:: ;;
+        tests/README.md | .github/* | .ci/*) ;;
+        *.md | *.svg) echo pages ;;
+        tests/run | tests/runner.sh | tests/tiers.txt) echo all ;;
+        tests/mounted/main.rs) echo kfs-tests ;;
+        tests/mounted/*)
+            # A file without tests serves those of its parent.
+            [[ $file != tests/mounted/*/* ]] || grep -qs '#\[.*test' "$file" || file=${file%/*}.rs
+            sed -E 's,^tests/mounted/,module ,; s,\.[a-z]+$,/,; s,/,::,g' <<<"$file"
+            ;;
+        mount/examples/*) echo kfs-mount ;;
+        *) awk -v file="$file" 'index(file, $1) == 1 { name = $2; exit } END { print name ? name : "all" }' <<<"$directories" ;;
+        esac
+    done | sort -u
+}
+
+# Turns the lines of packages_of into a filterset: tier quick of what depends on them, and changed mounted tests.
+changed_filter() {
+    local kind name affected='none()' modules='none()'
+    while read -r kind name; do
+        case $kind in
+        module) modules+=" | test($name)" ;;
+        pages) affected+=' | package(kfs-config)' modules+=' | test(manual::) | test(the_outbox_recipe)' ;;
+        all) affected='all()' ;;
+        kfs-*) affected+=" | rdeps(=$kind)" ;;
+        esac
+    done
+    echo "(($affected) & ($(tier_filter quick)) | binary(mounted) & ($modules)) - binary(tidy)"
+}
+
 # The CPU seconds of the whole machine, because a shell's own count misses daemons.
 cpu_seconds() {
     awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { printf "%d", ($2 + $3 + $4 + $7 + $8) / hz }' /proc/stat

@@ -2,6 +2,8 @@
 //!
 //! Only tracked files (`git ls-files`) are checked. Each test prints every violation.
 
+mod selection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -577,12 +579,17 @@ fn the_modules_of_proto_have_no_dependency_cycle() {
 
 /// A switch stays for as long as old logs are replayed. New behaviour belongs in a new request, record or field.
 #[test]
-fn the_machines_version_switches_are_few() {
-    const MAX_LINES: usize = 92;
-    let is_rule = |path: &String| {
-        path.starts_with("server/machine/src/") && !path.contains("/tests/") && !path.ends_with("/features.rs")
-    };
-    let switches =
-        offenders(&Vec::from_iter(rust_files().into_iter().filter(is_rule)), |line| line.contains("Feature::"));
-    assert!(switches.len() <= MAX_LINES, "more than {MAX_LINES} version switches:\n{}", switches.join("\n"));
+fn a_new_feature_of_the_machine_has_at_most_one_switch() {
+    const FEATURES: &str = "server/machine/src/features.rs";
+    let source = text(FEATURES).expect("the features have moved; this test must follow them");
+    // Released versions have features with more switches. `Turns` is their last.
+    let (_, later) = source.split_once("\n    Turns,\n").expect("the features are listed in order");
+    let variants = later.lines().take_while(|line| *line != "}").filter_map(|line| code(line).trim().strip_suffix(','));
+    let is_rule = |path: &String| path.starts_with("server/machine/src/") && !path.contains("/tests/");
+    let rules = Vec::from_iter(rust_files().into_iter().filter(|path| is_rule(path) && path != FEATURES));
+    let switches = variants.map(|variant| offenders(&rules, |line| line.contains(&format!("Feature::{variant}"))));
+    assert_none(
+        "is one of several switches on a feature",
+        switches.filter(|lines| lines.len() > 1).flatten().collect(),
+    );
 }
