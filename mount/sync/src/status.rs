@@ -391,6 +391,20 @@ impl Report {
 mod tests {
     use super::*;
     use kfs_engines::report::{Silent, Work};
+    use rustix::fs::inotify;
+
+    #[test]
+    fn a_starting_sync_never_leaves_its_folder_without_a_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(STATE_DIR)).unwrap();
+        let deletions = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
+        inotify::add_watch(&deletions, dir.path().join(STATE_DIR), inotify::WatchFlags::DELETE).unwrap();
+        for _ in 0..2 {
+            serve(dir.path(), Arc::new(Monitor::new(dir.path(), &Pairing::default(), Arc::new(Silent)))).unwrap();
+            with_socket(dir.path(), UnixStream::connect).unwrap();
+        }
+        assert_eq!(rustix::io::read(&deletions, &mut [0; 256]), Err(rustix::io::Errno::AGAIN));
+    }
 
     #[test]
     fn the_status_shows_the_progress_of_the_running_transfer() {
