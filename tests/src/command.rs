@@ -139,6 +139,7 @@ mod tests {
             "false && { true; }; true",
             "false && cat <<END\nit's\nEND\ntrue",
             "cat <<'END'\nit's\nEND\nfalse && true; true",
+            "cat <<END_2\ntext\nEND_2\nfalse && true; true",
             "false || ! true; true",
             "true; echo \"$(echo \"it's\")\"; false && true; true",
             "false && echo 'two\nlines'; true",

@@ -16,9 +16,9 @@ print_with_checks() {
             gsub(/\\.|\047[^\047]*\047|"([^"\\]|\\.)*"/, "", code)
         }
         code ~ /[\047"]/ { line = line "\n"; next }
-        code ~ /[^<]<<([^<]|$)/ && match(line, /[^<]<<-?\047?[A-Z]+/) {
+        code ~ /[^<]<<([^<]|$)/ && match(line, /[^<]<<-?\047?[A-Za-z_][A-Za-z0-9_]*/) {
             heredoc_end = substr(line, RSTART + 1, RLENGTH - 1)
-            gsub(/[^A-Z]/, "", heredoc_end)
+            gsub(/[^A-Za-z0-9_]/, "", heredoc_end)
         }
         # Bash 5.2 drops the 1 of `1<>`.
         code ~ / <> / { gsub(/ <> /, " 1<> ", line) }
@@ -34,8 +34,8 @@ print_with_checks() {
         }
         code ~ / && |(^ *|[(|&] )! / { is_open[depth] = 1 }
         END {
-            if (line == "") exit
-            print "strict.sh cannot pair the quotes from here on; simplify them: " substr(line, 1, 80) >"/dev/stderr"
+            if (line heredoc_end == "") exit
+            print "strict.sh finds no end of this; simplify its quotes: " substr(line heredoc_end, 1, 80) >"/dev/stderr"
             # A syntax error, so that the first part cannot pass alone.
             print "fi fi\n}"
         }'

@@ -137,12 +137,11 @@ test_updatedb() {
 . "$TOP/tests/src/strict.sh"
 set -x
 isolate
+[[ $1 != *_guide ]] || . "$TOP/tests/mounted/manual/guides.sh"
+check_every_statement
 if [[ $1 = *_guide ]]; then
-    . "$TOP/tests/mounted/manual/guides.sh"
-    check_every_statement
     "test_$1"
 else
-    check_every_statement
     open_page mount/docs/recipes.md
     add_user alice "$ALICE"
     "test_$1"
