@@ -4,6 +4,9 @@
 # Beside `-p PACKAGE`, these options keep the dependencies' features as in a workspace build.
 workspace_features=(--package=kfs-tidy --features=kfs-tidy/workspace)
 
+# The mounted tests that read the manual's pages.
+page_tests='test(manual::) | test(the_outbox_recipe) | test(the_manuals_steps)'
+
 # Prints the nextest filterset for a comma-separated list of tiers.
 tier_filter() {
     local tier
@@ -86,7 +89,7 @@ changed_filter() {
     while read -r kind name; do
         case $kind in
         module) modules+=" | test($name)" ;;
-        pages) affected+=' | package(kfs-config)' modules+=' | test(manual::) | test(the_outbox_recipe)' ;;
+        pages) affected+=' | package(kfs-config)' modules+=" | $page_tests" ;;
         all) affected='all()' ;;
         kfs-*) affected+=" | rdeps(=$kind)" ;;
         esac
