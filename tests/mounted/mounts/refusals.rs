@@ -138,7 +138,7 @@ fn the_data_of_another_cluster_is_refused() {
     let scratch = Scratch::new("foreign");
     let foreign = scratch.join("data");
     let mut init = cluster.command("kfs-server");
-    init.args(["init", "--data"]).arg(&foreign).arg("--recovery").arg(scratch.join("key"));
+    init.args(["init", "--layout", "small", "--data"]).arg(&foreign).arg("--recovery").arg(scratch.join("key"));
     command::run(&mut init, Duration::from_secs(60)).unwrap().done().unwrap();
     let mut run = cluster.command("kfs-server");
     run.args(["run", "--data"]).arg(&foreign);
