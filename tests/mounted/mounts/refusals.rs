@@ -131,7 +131,8 @@ fn no_secret_lands_in_a_data_directory_a_mount_or_a_synced_folder() {
 
 #[test]
 fn the_data_of_another_cluster_is_refused() {
-    let mut cluster = Cluster::start(&executable()).unwrap();
+    // On Kafka, a stopping server trims the log. A new server is then refused before it has read any record.
+    let mut cluster = Cluster::start_small(&executable(), Broker::embedded).unwrap();
     cluster.user_add("someone").unwrap();
     cluster.stop_server().unwrap();
     // A second, fresh cluster key on the topics of the first one.
