@@ -90,7 +90,7 @@ pub(crate) fn written_name(property: &str) -> Option<&str> {
 }
 
 /// `~/` is the user's home; other relative paths count from the file's directory.
-fn resolve(file: &Path, text: &str) -> PathBuf {
+pub(crate) fn resolve(file: &Path, text: &str) -> PathBuf {
     if let Some(rest) = text.strip_prefix("~/")
         && let Some(home) = std::env::home_dir()
     {
@@ -105,14 +105,7 @@ pub(crate) fn property_value(file: &Path, name: &str, text: String) -> Result<St
     if !properties::is_path(name, &text) {
         return Ok(text);
     }
-    locate(file, &text).into_os_string().into_string().map_err(|path| format!("{path:?} is not UTF-8; move the file"))
-}
-
-/// The file that a Kafka client property names.
-pub(crate) fn locate(file: &Path, text: &str) -> PathBuf {
-    let path = resolve(file, text);
-    // kfs 0.1.0 looked in the current directory.
-    std::path::absolute(text).ok().filter(|here| !path.exists() && here.exists()).unwrap_or(path)
+    resolve(file, &text).into_os_string().into_string().map_err(|path| format!("{path:?} is not UTF-8; move the file"))
 }
 
 /// The parser's message on one line. It omits a value of the wrong type, which may be a secret.

@@ -9,7 +9,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use super::file::{locate, property_value};
+use super::file::{property_value, resolve};
 use super::{ConfigError, Options, value};
 use java_properties::{LineContent, PropertiesIter};
 use kfs_base::escape::quoted;
@@ -149,13 +149,13 @@ impl Settings {
             ),
             _ if value.is_empty() || starts_with_any(key, &IGNORED_KEYS) => Ok(Vec::new()),
             "ssl.truststore.location" => truststore(file, ["ssl.ca.location", "ssl.ca.pem"], |key| self.get(key)),
-            "ssl.keystore.location" => match store_format(&locate(file, value), self.get("ssl.keystore.type")) {
+            "ssl.keystore.location" => match store_format(&resolve(file, value), self.get("ssl.keystore.type")) {
                 Format::Pem => under(&["ssl.certificate.location", "ssl.key.location"]),
                 Format::Pkcs12 => under(&[key]),
                 Format::Jks => {
                     let password = self.get("ssl.key.password").filter(|password| !password.is_empty());
                     let password = password.or(self.get("ssl.keystore.password")).unwrap_or_default();
-                    let (chain, key) = Store::read(&locate(file, value))?.jks_identity(password)?;
+                    let (chain, key) = Store::read(&resolve(file, value))?.jks_identity(password)?;
                     Ok(vec![("ssl.certificate.pem", chain), ("ssl.key.pem", key)])
                 }
                 Format::Jceks => Err(format!(
@@ -212,7 +212,7 @@ fn truststore<'a>(
     let Some(location) = get("ssl.truststore.location") else {
         return Ok(Vec::from_iter(get("ssl.truststore.certificates").map(|pem| (pem_property, pem_lines(pem)))));
     };
-    let path = locate(file, location);
+    let path = resolve(file, location);
     Ok(vec![match store_format(&path, get("ssl.truststore.type")) {
         Format::Pem => (path_property, location.to_owned()),
         _ => (pem_property, Store::read(&path)?.certificates(get("ssl.truststore.password").unwrap_or_default())?),
