@@ -69,7 +69,7 @@ pub use relocate::{CopyPass, Preflight, PreflightResponse, Relocate, RelocationC
 pub use reply::{Listed, Listing, Outcome, Reply, StoredExtent};
 pub use server::{Activity, DiskSpace, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
-pub use share::{Folder, Member, Role, ShareChange, ShareInfo, UserKey};
+pub use share::{Folder, Member, Role, ShareChange, ShareInfo, ShareUsage, UserKey};
 pub use state_copy::{PinnedCheckpoint, Row, StateCopyPart, StateCopyReply, StateCopyRequest, Stored};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,

@@ -46,12 +46,15 @@ pub enum AccountRequest {
     AmendShare { share: NamespaceId, version: Position, change: ShareChange },
     /// From machine version 8. Tickets for more sessions in the caller's home, with the same credential. → `HomeTickets`.
     HomeTickets,
+    /// From machine version 9. `Shares` with [`ShareInfo::usage`].
+    SharesWithUsage { after: NamespaceId },
 }
 
 impl AccountRequest {
     /// The first machine version that knows this request.
     pub fn machine_version(&self) -> u32 {
         match self {
+            AccountRequest::SharesWithUsage { .. } => 9,
             AccountRequest::ShareRoots | AccountRequest::AmendShare { .. } | AccountRequest::HomeTickets => 8,
             AccountRequest::DeviceActions { .. } => 4,
             AccountRequest::LeaveShare { .. } | AccountRequest::TransferShare(_) => 3,

@@ -34,6 +34,11 @@ pub enum FeedRequest {
     Abandoned { files: Vec<Ino> },
     /// `Abandoned` for all unclosed files but `files`, or for the empty ones among them. The reply lists none.
     AbandonedExcept { files: Vec<Ino>, only_empty: bool },
+    /// → `Head`. From the first such request on, a home's feed also records the changes in its shared folders.
+    HeadWithShares,
+    /// `Changes` or `ChangesAndCloses` that treats a home's shared folders as directories. A `Rescan` names a folder
+    /// whose earlier changes are missing. With the kind `Symlink`, it names one that has stopped being a folder.
+    ChangesWithShares { after: FeedCursor, path: Bytes, wait: bool, has_closes: bool },
 }
 
 impl FeedRequest {
@@ -47,7 +52,21 @@ impl FeedRequest {
 
     /// Older state machines refuse the request with `NotUnderstood`.
     pub fn machine_version(&self) -> u32 {
-        if matches!(self, FeedRequest::Head { .. } | FeedRequest::Changes { .. }) { 2 } else { 4 }
+        match self {
+            FeedRequest::Head { .. } | FeedRequest::Changes { .. } => 2,
+            FeedRequest::HeadWithShares | FeedRequest::ChangesWithShares { .. } => 9,
+            _ => 4,
+        }
+    }
+
+    /// Whether the server queues the request until there is a change.
+    pub fn waits(&self) -> bool {
+        matches!(
+            self,
+            FeedRequest::Changes { wait: true, .. }
+                | FeedRequest::ChangesAndCloses { wait: true, .. }
+                | FeedRequest::ChangesWithShares { wait: true, .. }
+        )
     }
 }
 

@@ -62,7 +62,7 @@ pub enum HistoryRequest {
     DeleteSnapshot { name: String },
     /// → `Usage`.
     Usage,
-    /// → `Usage`. `NotPermitted` below the protected time.
+    /// → `Usage`. `NotPermitted` below the protected time. A home's shares inherit only a longer retention.
     SetRetention { retention_ms: u64 },
     /// Expires all marks before this one, or all marks. Snapshots stay. → `Usage`. `NotPermitted` if one is protected.
     Purge { before: Option<Mark> },
@@ -81,6 +81,8 @@ pub enum HistoryRequest {
     Successors { inodes: Vec<Ino> },
     /// Grants [`Lease::history`](super::Lease::history). → `Usage`.
     Watch,
+    /// `SetRetention` in a home that also shortens the retention of the shares that inherit it.
+    SetRetentionWithShares { retention_ms: u64 },
 }
 
 impl HistoryRequest {
@@ -95,6 +97,7 @@ impl HistoryRequest {
             HistoryRequest::CreateSnapshot { .. }
                 | HistoryRequest::DeleteSnapshot { .. }
                 | HistoryRequest::SetRetention { .. }
+                | HistoryRequest::SetRetentionWithShares { .. }
                 | HistoryRequest::Purge { .. }
                 | HistoryRequest::PurgeInodes { is_dry_run: false, .. }
         )
@@ -106,6 +109,7 @@ impl HistoryRequest {
             HistoryRequest::Hold { .. } | HistoryRequest::Former { .. } | HistoryRequest::PurgeInodes { .. } => 3,
             HistoryRequest::Relatives { .. } | HistoryRequest::Successors { .. } => Relative::MACHINE_VERSION,
             HistoryRequest::Watch => 8,
+            HistoryRequest::SetRetentionWithShares { .. } => 9,
             _ => 2,
         }
     }

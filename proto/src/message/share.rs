@@ -1,6 +1,6 @@
 //! Shares and their members. A share is a namespace in its creator's partition.
 
-use super::{OwnerKeys, UserName};
+use super::{OwnerKeys, PerResource, UserName};
 use crate::ids::{Ino, Name, NamespaceId, Position, RequestNo};
 use crate::keys::PublicKey;
 use bytes::Bytes;
@@ -71,6 +71,24 @@ pub struct ShareInfo {
     /// removal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub suspended: Vec<UserName>,
+    /// Only on request, and only for a user who may enter the share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub usage: Option<Box<ShareUsage>>,
+}
+
+/// The space that a share takes, and what it has left.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareUsage {
+    pub used_bytes: u64,
+    /// The share's limit, its owner's quota or the server's disk, whichever is reached first.
+    pub total: PerResource<u64>,
+    pub free: PerResource<u64>,
+    pub history_bytes: u64,
+    /// Expired history that snapshots keep.
+    pub pinned_bytes: u64,
+    pub retention_ms: u64,
+    /// The share has no retention of its own.
+    pub inherits_retention: bool,
 }
 
 /// A change of a share that needs no key.
@@ -147,6 +165,7 @@ impl ShareInfo {
             folder: Folder::Unknown,
             limit_bytes: None,
             suspended: Vec::new(),
+            usage: None,
         }
     }
 }

@@ -123,6 +123,12 @@ pub enum Feature {
     Assumptions,
     /// A command can ask to store an extended attribute beyond the quota.
     Overdrafts,
+    /// A share without a retention of its own has that of its owner's home.
+    InheritedRetention,
+    /// A home's feed can record the changes in its shared folders.
+    FolderFeeds,
+    /// A move into a share waits for the running ones, instead of cancelling one.
+    QueuedRelocations,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -165,6 +171,7 @@ impl Feature {
             | Self::EqualAllowances => 8,
             Self::Publishing | Self::Layouts | Self::EagerSessions | Self::Turns => 8,
             Self::Assumptions | Self::Overdrafts => 9,
+            Self::InheritedRetention | Self::FolderFeeds | Self::QueuedRelocations => 9,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareHandover::MACHINE_VERSION,

@@ -20,7 +20,9 @@ mod cost;
 mod feed;
 mod feed_names;
 mod feed_record;
+pub(super) mod folder_feeds;
 pub(super) mod identity;
+pub(super) mod inherited;
 mod losses;
 mod marks;
 mod paging;
@@ -85,6 +87,8 @@ pub enum State {
     Losses = 3,
     EarlyExpiry = 4,
     Purge = 5,
+    InheritedRetention = 6,
+    FolderFeeds = 7,
 }
 
 impl State {

@@ -60,6 +60,7 @@ pub use device_actions::actions_of_device;
 pub use features::{MACHINE_VERSION, MIN_SERVED_VERSION};
 pub use files::quotes_over;
 pub use history::ThinningScope;
+pub use history::folder_feeds::Relayed;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
 pub use rows::{HistoryLimit, OwnerCopy, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
@@ -77,7 +78,7 @@ use effect::{Effect, Peer};
 use features::Feature;
 use kv::Kv;
 use proto::keys::ClusterKey;
-use proto::message::{AccountRefusal, AccountRequest, Activity, ShareHandover, UserName};
+use proto::message::{AccountRefusal, AccountRequest, Activity, ShareHandover, ShareUsage, UserName};
 use proto::seal::Key;
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use retention::Retention;
@@ -311,6 +312,17 @@ impl Machine {
 
     pub fn owner_state(&self, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
         accounts::owner_state(&self.cluster, kv, home)
+    }
+
+    /// The records that carry the changes of the shares that `home` owns in another partition to its feed.
+    pub fn next_relayed(&self, kv: &mut dyn Kv, other: (&Machine, &mut dyn Kv), home: NamespaceId) -> Vec<Relayed> {
+        let (other, other_kv) = other;
+        let own = &mut self.cluster.read_transaction(kv);
+        history::folder_feeds::next_relayed(own, &mut other.cluster.read_transaction(other_kv), home)
+    }
+
+    pub fn share_usage(&self, kv: &mut dyn Kv, share: NamespaceId) -> Option<ShareUsage> {
+        accounts::share_usage(&mut self.cluster.read_transaction(kv), share)
     }
 
     pub fn share_summary(&self, kv: &mut dyn Kv, share: &ShareRow, is_owner_removed: bool) -> ShareSummary {

@@ -127,10 +127,15 @@ impl Queue {
         }
     }
 
-    /// Tells the namespace's waiting feed readers to retry.
+    /// Tells the waiting readers of the namespace's feed, and of a home's feed that includes it, to retry.
     pub fn wake_watchers(&mut self, txn: &mut Transaction, sessions: &mut Sessions) {
-        for (session, number) in self.state.watchers.remove(&txn.ctx.namespace).unwrap_or_default() {
-            self.complete(txn, sessions, session, number, Err(Refusal::Again), &[]);
+        if self.state.watchers.is_empty() {
+            return;
+        }
+        for namespace in [txn.ctx.namespace].into_iter().chain(crate::history::folder_feeds::including_home(txn)) {
+            for (session, number) in self.state.watchers.remove(&namespace).unwrap_or_default() {
+                self.complete(txn, sessions, session, number, Err(Refusal::Again), &[]);
+            }
         }
     }
 

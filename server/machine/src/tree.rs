@@ -38,6 +38,7 @@ pub(super) use replay::check_replay;
 pub use space::is_marked_exhausted;
 pub(super) use space::{check_metadata_space, is_blocked_by_history, is_exhausted, mark_exhausted};
 pub(super) use upload::ensure_root;
+pub(super) use view::statfs;
 pub(super) use view::{NoOthers, Others, lookup_path, view};
 pub(super) use xattr_quota::{begin_charging_xattrs, charge_older_xattrs, xattr_cursor_key};
 

@@ -46,9 +46,18 @@ impl Account {
 
     /// The shares that the user owns, is a member of or was removed from.
     pub async fn shares(&self) -> Result<Vec<ShareInfo>, AccountError> {
+        self.list_shares(|after| AccountRequest::Shares { after }).await
+    }
+
+    /// [`Account::shares`] with [`ShareInfo::usage`]. It opens no share.
+    pub async fn shares_with_usage(&self) -> Result<Vec<ShareInfo>, AccountError> {
+        self.list_shares(|after| AccountRequest::SharesWithUsage { after }).await
+    }
+
+    async fn list_shares(&self, page: fn(NamespaceId) -> AccountRequest) -> Result<Vec<ShareInfo>, AccountError> {
         let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
         while let Some(after) = cursor {
-            match self.request(AccountRequest::Shares { after }).await? {
+            match self.request(page(after)).await? {
                 AccountResponse::Shares { shares, next } if next.is_none_or(|next| next > after) => {
                     all.extend(shares);
                     cursor = next;

@@ -284,7 +284,10 @@ pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
 pub(super) fn is_plain_read<W>(entry: &Entry<W>) -> bool {
     is_view(entry)
         && entry.extension.as_deref().is_none_or(|extension| match extension {
-            Extension::Account(call) => matches!(**call, AccountRequest::Shares { .. } | AccountRequest::HomeTickets),
+            Extension::Account(call) => matches!(
+                **call,
+                AccountRequest::Shares { .. } | AccountRequest::SharesWithUsage { .. } | AccountRequest::HomeTickets
+            ),
             Extension::History(call) => matches!(call, HistoryRequest::Resolve(_)),
             _ => matches!(extension, Extension::Path(_) | Extension::At { .. } | Extension::Barrier),
         })

@@ -104,10 +104,7 @@ impl Requests {
     /// Sends a change feed request, and repeats it while the server replies `Indexing`. A request with `wait` has no
     /// timeout. The session gets no leases afterwards.
     pub async fn feed(&self, request: FeedRequest) -> Result<FeedResponse, CallError> {
-        let waits = matches!(
-            request,
-            FeedRequest::Changes { wait: true, .. } | FeedRequest::ChangesAndCloses { wait: true, .. }
-        );
+        let waits = request.waits();
         loop {
             let wait_limit = self.session.context.wait_limit();
             let wait_limit = if waits { wait_limit.without_timeout() } else { wait_limit };

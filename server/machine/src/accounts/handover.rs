@@ -8,7 +8,7 @@ use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::device_actions;
 use crate::features::Feature;
-use crate::history;
+use crate::history::{self, folder_feeds};
 use crate::kv::Kv;
 use crate::notice::Caller;
 use crate::quota::Quotas;
@@ -52,6 +52,12 @@ pub(super) fn transfer_share(
     }
     owner_copy::apply_owner_copy(txn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
 
+    if from != to.home {
+        history::inherited::keep_in_transfer(txn, share.namespace, to.home);
+        if txn.within(from, |txn| folder_feeds::end(txn, share.namespace)) {
+            txn.within(from, |txn| clients.queue.wake_watchers(txn, &mut clients.sessions));
+        }
+    }
     txn.rows.delete(&share.name_key());
     let mut keys = transfer.to.clone();
     keys.proof = keys.proof.filter(|_| txn.ctx.has(Feature::TransferProofs));
@@ -68,6 +74,9 @@ pub(super) fn transfer_share(
     clients.sessions.update_sessions(&share);
     if from != to.home {
         move_usage(txn, &mut clients.sessions, &mut clients.quotas, retention, share.namespace, from, to.home);
+        if txn.within(to.home, |txn| folder_feeds::begin(txn, share.namespace)) {
+            txn.within(to.home, |txn| clients.queue.wake_watchers(txn, &mut clients.sessions));
+        }
     }
     shares::replace_members(txn, clients, share, members);
 }

@@ -32,6 +32,7 @@ pub fn owner_state(cluster: &Cluster, kv: &mut dyn Kv, home: NamespaceId) -> Own
     let txn = &mut cluster.read_transaction(kv);
     txn.ctx.namespace = home;
     let mut settings = OwnerSettings { policy: history::policy_settings(txn), ..OwnerSettings::default() };
+    settings.inherited_ms = history::inherited::retention_ms(txn);
     if let Some(row) = txn.rows.get::<NamespaceRow>(&namespace_key(home)) {
         (settings.quota, settings.quota_decision) = (row.quota, row.quota_decision);
     }
@@ -58,6 +59,9 @@ pub(super) fn apply_owner_copy(
     {
         if let Some(decision) = settings.quota_decision {
             quotas.set_quota(txn, sessions, home, settings.quota, decision);
+        }
+        if let Some(inherited_ms) = settings.inherited_ms {
+            history::inherited::store(txn, home, inherited_ms);
         }
         retention.enforce_policy(txn, home, settings.policy);
     }

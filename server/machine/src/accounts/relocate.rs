@@ -5,13 +5,14 @@
 
 use super::shares;
 use crate::command::{ClientRequest, Modifier, OpResult};
+use crate::features::Feature;
 use crate::locks::Locks;
 use crate::rows::{InodeRow, Transaction, inode_key};
 use crate::sessions::Sessions;
 use crate::tree;
 use bytes::Bytes;
 use proto::message::{CopyPass, Lease, LockOp, Op, Outcome, Refusal, Relocate, RenameHow, Upload};
-use proto::{Epoch, Ino, NamespaceId};
+use proto::{Epoch, Ino, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +28,9 @@ struct Relocation {
     stage: Stage,
     epoch: Epoch,
     linked: BTreeSet<Ino>,
+    /// From machine version 9: the session that has begun the pass.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    by: Option<SessionId>,
 }
 
 /// The progress of a move into a share. At the limit, lower stages are evicted first.
@@ -114,8 +118,14 @@ impl Relocations {
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 
-    /// Starts to watch a tree for changes during one pass of its copy.
-    pub fn begin(&mut self, txn: &mut Transaction, pass: CopyPass, linked: &[Ino]) -> Result<Outcome, Refusal> {
+    /// Starts to watch a tree for changes during one pass of its copy. `WouldBlock` means that other moves must end first.
+    pub fn begin(
+        &mut self,
+        txn: &mut Transaction,
+        sessions: &Sessions,
+        pass: CopyPass,
+        linked: &[Ino],
+    ) -> Result<Outcome, Refusal> {
         txn.dir(pass.dir)?;
         if linked.len() > Relocate::MAX_LINKED {
             return Err(Refusal::TooLarge);
@@ -129,12 +139,17 @@ impl Relocations {
         }
         self.0.remove(&pass.dir);
         if self.of(txn.ctx.namespace).count() >= MAX_PER_NAMESPACE {
-            let uncommitted = self.of(txn.ctx.namespace).filter(|tree| tree.stage != Stage::Committed);
-            let evicted = uncommitted.min_by_key(|tree| tree.stage).ok_or(Refusal::NoSpace)?.pass.dir;
+            let is_running = |tree: &Relocation| tree.by.is_some_and(|id| sessions.live().contains_key(&id));
+            let refusal =
+                if self.of(txn.ctx.namespace).any(is_running) { Refusal::WouldBlock } else { Refusal::NoSpace };
+            let abandoned =
+                self.of(txn.ctx.namespace).filter(|tree| tree.stage != Stage::Committed && !is_running(tree));
+            let evicted = abandoned.min_by_key(|tree| tree.stage).ok_or(refusal)?.pass.dir;
             self.0.remove(&evicted);
         }
         let linked = linked.iter().copied().collect();
-        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: txn.ctx.at.epoch, linked });
+        let by = txn.ctx.has(Feature::QueuedRelocations).then_some(txn.ctx.by);
+        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: txn.ctx.at.epoch, linked, by });
         Ok(Outcome::Done)
     }
 

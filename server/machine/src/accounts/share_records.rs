@@ -4,6 +4,7 @@ use super::shares::{self, check_empty, owned, owned_at, with_members};
 use super::{handover, owner_copy};
 use crate::clients::Clients;
 use crate::cluster::Cluster;
+use crate::history::folder_feeds::{self, Relayed};
 use crate::kv::Kv;
 use crate::notice::Caller;
 use crate::retention::Retention;
@@ -30,6 +31,8 @@ pub enum ShareRecord {
     Destroy { share: NamespaceId },
     #[serde(rename = "Mirror")]
     OwnerCopy(OwnerCopy),
+    /// From machine version 9.
+    Feed(Relayed),
 }
 
 pub type ShareResult = Result<ShareResponse, AccountRefusal>;
@@ -114,6 +117,11 @@ pub fn share_record(
             handover::transfer_share(txn, clients, retention, secrets, by.as_ref(), transfer, recipient)
         }
         ShareRecord::Destroy { share } => destroy_share(txn, clients, *share),
+        ShareRecord::Feed(relayed) => {
+            if let Some(home) = folder_feeds::apply_relayed(txn, relayed) {
+                txn.within(home, |txn| clients.queue.wake_watchers(txn, &mut clients.sessions));
+            }
+        }
         ShareRecord::OwnerCopy(owner_copy) => owner_copy::apply_owner_copy(
             txn,
             &mut clients.sessions,

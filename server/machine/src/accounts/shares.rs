@@ -254,6 +254,7 @@ fn create_namespace(
     if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = txn.rows.get(&namespace_key(home)) {
         quotas.set_quota(txn, sessions, namespace, quota, decision);
     }
+    crate::history::folder_feeds::note_new_share(txn, home, namespace);
     Ok(namespace)
 }
 

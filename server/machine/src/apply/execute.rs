@@ -74,7 +74,9 @@ impl Machine {
                 }
                 (Ok(Outcome::Done), Bytes::new())
             }
-            Command::BeginRelocation { pass, linked } => (self.relocations.begin(txn, *pass, linked), Bytes::new()),
+            Command::BeginRelocation { pass, linked } => {
+                (self.relocations.begin(txn, sessions, *pass, linked), Bytes::new())
+            }
             Command::Burst(step) => (bursts.burst_call(txn, sessions, queue, *step), Bytes::new()),
             Command::History(HistoryRequest::CreateSnapshot { .. }) if tree::is_exhausted(txn) => {
                 (Err(Refusal::NoSpace), Bytes::new())

@@ -4,11 +4,11 @@
 //! the invalidations of the changes in it, so that a watcher finds them on every mount.
 
 use super::authors::{self, MAX_AUTHOR_BYTES};
-use super::{feed_names, feed_record, writers};
+use super::{feed_names, feed_record, folder_feeds, writers};
 use crate::features::Feature;
 use crate::rows::{AuthorId, Key, Rows, Transaction, decode, encode, table};
 use bytes::Bytes;
-use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Lease, Refusal};
+use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind, Lease, Refusal};
 use proto::{Ino, LogTime, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(super) struct FeedRow {
     pub(super) bytes: u64,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(super) struct ChangeRow {
     pub(super) change: Change,
     pub(super) logged: LogTime,
@@ -37,6 +37,25 @@ pub(super) struct ChangeRow {
     pub(super) author: Option<AuthorId>,
     #[serde(default)]
     pub(super) detail: Option<Detail>,
+    #[serde(default)]
+    pub(super) shared: Option<Shared>,
+}
+
+/// How a change in a home's feed concerns a shared folder.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Shared {
+    /// It has changed the folder's link.
+    Folder,
+    /// It has happened in the share.
+    Inside,
+}
+
+/// The changes that a reader asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Selection<'a> {
+    pub(super) path: &'a [u8],
+    pub(super) has_closes: bool,
+    pub(super) has_shares: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +68,12 @@ pub(super) enum Detail {
 impl ChangeRow {
     /// Fields are stored by position. Absent ones at the end are omitted, as older machine versions do.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let ChangeRow { change, logged, lease, author, detail } = self;
-        match (author, detail) {
-            (None, None) => encode(&(change, logged, lease)),
-            (_, None) => encode(&(change, logged, lease, author)),
-            _ => encode(&(change, logged, lease, author, detail)),
+        let ChangeRow { change, logged, lease, author, detail, shared } = self;
+        match (author, detail, shared) {
+            (None, None, None) => encode(&(change, logged, lease)),
+            (_, None, None) => encode(&(change, logged, lease, author)),
+            (_, _, None) => encode(&(change, logged, lease, author, detail)),
+            _ => encode(&(change, logged, lease, author, detail, shared)),
         }
     }
 
@@ -71,25 +91,30 @@ pub fn read_feed(
     request: &FeedRequest,
     live: impl Iterator<Item = SessionId>,
 ) -> Result<Option<FeedResponse>, Refusal> {
+    let has_shares = matches!(request, FeedRequest::HeadWithShares | FeedRequest::ChangesWithShares { .. });
+    if has_shares && !(start_feed(txn).is_some() && folder_feeds::start(txn)) {
+        return Ok(Some(FeedResponse::Indexing));
+    }
     let Some(feed) = start_feed(txn) else { return Ok(Some(FeedResponse::Indexing)) };
+    let head = FeedResponse::Head { cursor: feed.head, epoch: txn.ctx.at.epoch };
     Ok(match request {
-        FeedRequest::Head { since } => since
-            .and_then(|cursor| reject_cursor(txn, &feed, cursor))
-            .or(Some(FeedResponse::Head { cursor: feed.head, epoch: txn.ctx.at.epoch })),
-        FeedRequest::Changes { after, wait: true, .. } | FeedRequest::ChangesAndCloses { after, wait: true, .. }
-            if *after == feed.head =>
-        {
-            None
-        }
-        // A member who has left and joined again may still have such a cursor.
-        FeedRequest::Changes { after, .. } | FeedRequest::ChangesAndCloses { after, .. }
-            if after.number < txn.membership().feed_number =>
-        {
-            Some(FeedResponse::Expired)
-        }
-        FeedRequest::Changes { after, path, .. } | FeedRequest::ChangesAndCloses { after, path, .. } => {
-            let has_closes = matches!(request, FeedRequest::ChangesAndCloses { .. });
-            reject_cursor(txn, &feed, *after).or_else(|| Some(feed_page(txn, &feed, *after, path, has_closes)))
+        FeedRequest::Head { since } => since.and_then(|cursor| reject_cursor(txn, &feed, cursor)).or(Some(head)),
+        FeedRequest::HeadWithShares => Some(head),
+        FeedRequest::Changes { after, path, wait }
+        | FeedRequest::ChangesAndCloses { after, path, wait }
+        | FeedRequest::ChangesWithShares { after, path, wait, .. } => {
+            let has_closes = matches!(
+                request,
+                FeedRequest::ChangesAndCloses { .. } | FeedRequest::ChangesWithShares { has_closes: true, .. }
+            );
+            if *wait && *after == feed.head {
+                return Ok(None);
+            }
+            // A member who has left and joined again may still have such a cursor.
+            if after.number < txn.membership().feed_number {
+                return Ok(Some(FeedResponse::Expired));
+            }
+            Some(feed_page(txn, &feed, *after, Selection { path, has_closes, has_shares }))
         }
         FeedRequest::Unclosed { ino } => {
             Some(FeedResponse::Unclosed(live.filter_map(|session| writers::unclosed(txn, session, *ino)).collect()))
@@ -108,7 +133,7 @@ pub fn read_feed(
 }
 
 /// Indexes the next batch of existing names, if any remain. Returns the feed once it is ready to record changes.
-fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
+pub(super) fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
     let key = feed_key(txn.ctx.namespace);
     let mut feed = txn.rows.get(&key).unwrap_or_else(|| {
         let hash = u64::from_le_bytes(*txn.ctx.by.0.first_chunk().expect("an id has 16 bytes"));
@@ -120,8 +145,9 @@ fn start_feed(txn: &mut Transaction) -> Option<FeedRow> {
         feed.index_from = feed_names::index_names(txn, &from);
         if feed.index_from.is_none() {
             // The first cursor needs a row.
-            let start = Change::new(txn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
-            feed_record::append_change(txn, &mut feed, start, Lease::Dir(Ino::root(txn.ctx.namespace)), None);
+            let start = Change::new(txn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+            let row = feed_record::new_row(txn, start, Lease::Dir(Ino::root(txn.ctx.namespace)));
+            feed_record::append_row(txn, &mut feed, row);
         }
         txn.rows.put(&key, &feed);
     }
@@ -136,13 +162,21 @@ fn reject_cursor(txn: &mut Transaction, feed: &FeedRow, cursor: FeedCursor) -> O
     }
 }
 
-fn feed_page(txn: &mut Transaction, feed: &FeedRow, after: FeedCursor, path: &[u8], has_closes: bool) -> FeedResponse {
+pub(super) fn feed_page(txn: &mut Transaction, feed: &FeedRow, after: FeedCursor, wanted: Selection) -> FeedResponse {
+    if let Some(rejection) = reject_cursor(txn, feed, after) {
+        return rejection;
+    }
+    let Selection { path, has_closes, has_shares } = wanted;
     let (mut changes, mut leases, mut next, mut bytes) = (Vec::new(), Vec::new(), after, 0);
     let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(txn.ctx.namespace, after.number + ahead));
     txn.rows.scan(&from, &to, &mut |_, value| {
-        let ChangeRow { mut change, lease, author, detail, .. } = decode(value);
+        let ChangeRow { mut change, lease, author, detail, shared, .. } = decode(value);
         next = change.cursor;
-        if change.affects(path) && (has_closes || change.kind != ChangeKind::Close) {
+        let is_visible = has_shares || shared != Some(Shared::Inside);
+        if is_visible && change.affects(path) && (has_closes || change.kind != ChangeKind::Close) {
+            if has_shares && shared == Some(Shared::Folder) {
+                change.file_kind = FileKind::Dir;
+            }
             change.is_unclosed = has_closes && detail == Some(Detail::Unclosed);
             bytes += author.map_or(0, |_| MAX_AUTHOR_BYTES);
             changes.push((change, author));
@@ -166,6 +200,7 @@ pub fn erase_feed(txn: &mut Transaction, limit: usize) {
     changes.iter().for_each(|(key, row)| row.delete(&mut txn.rows, key));
     if changes.len() < limit {
         txn.rows.delete(&feed_key(txn.ctx.namespace));
+        folder_feeds::forget(txn);
         txn.update_timeline(|timeline| timeline.has_feed = false);
     }
 }

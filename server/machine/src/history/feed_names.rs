@@ -8,7 +8,7 @@ use proto::{Ino, Name, NamespaceId};
 /// Directory entries that one request indexes.
 const INDEX_STEP: usize = 4096;
 /// The longest path in the feed, equal to `PATH_MAX`.
-const MAX_PATH_BYTES: usize = 4096;
+pub(super) const MAX_PATH_BYTES: usize = 4096;
 /// The name's offset in a key of `DIRENT` or `NAME`: a table byte and two numbers precede it.
 const NAME_OFFSET: usize = 17;
 

@@ -1,7 +1,7 @@
 //! Appends executed changes to the feed and drops its oldest rows.
 
-use super::feed::{self, ChangeRow, Detail, FeedRow, change_key, feed_key};
-use super::{feed_names, writers};
+use super::feed::{self, ChangeRow, Detail, FeedRow, Shared, change_key, feed_key};
+use super::{feed_names, folder_feeds, writers};
 use crate::features::Feature;
 use crate::limits::limits;
 use crate::rows::{Transaction, decode, encode};
@@ -26,7 +26,11 @@ pub fn record_change(txn: &mut Transaction, op: &Op, outcome: &Outcome) {
         && let Some((lease, changes)) = describe_change(txn, op, outcome)
     {
         let detail = detail_of(txn, outcome);
-        append_changes(txn, feed, changes, lease, detail);
+        let folder = folder_feeds::changed_folder(txn, outcome);
+        append_changes(txn, feed, changes, lease, detail, folder.map(|_| Shared::Folder));
+        if let (Op::Upload(Upload::Create { .. } | Upload::Setattr { .. }), Some(share)) = (op, folder) {
+            folder_feeds::begin(txn, share);
+        }
     }
 }
 
@@ -39,7 +43,7 @@ pub(super) fn record_close(txn: &mut Transaction, ino: Ino) {
         // rescan.
         let mut changes = changes_of_inode(txn, ChangeKind::Close, &inode.attr);
         changes.retain(Option::is_some);
-        append_changes(txn, feed, changes, covering_lease(&inode.attr), None);
+        append_changes(txn, feed, changes, covering_lease(&inode.attr), None, None);
     }
 }
 
@@ -47,11 +51,11 @@ pub(super) fn record_close(txn: &mut Transaction, ino: Ino) {
 pub fn record_rescan(txn: &mut Transaction) {
     let namespace = txn.ctx.namespace;
     if let Some(feed) = txn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
-        append_changes(txn, feed, vec![None], Lease::Dir(Ino::root(namespace)), None);
+        append_changes(txn, feed, vec![None], Lease::Dir(Ino::root(namespace)), None, None);
     }
 }
 
-fn recording_feed(txn: &mut Transaction) -> Option<FeedRow> {
+pub(super) fn recording_feed(txn: &mut Transaction) -> Option<FeedRow> {
     let key = feed::has_feed(txn).then(|| feed_key(txn.ctx.namespace))?;
     txn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
 }
@@ -75,30 +79,32 @@ fn append_changes(
     changes: Vec<Option<Change>>,
     lease: Lease,
     detail: Option<Detail>,
+    shared: Option<Shared>,
 ) {
     if let Some(Detail::DeletedByRestore(ino)) = detail {
         txn.rows.put(&feed::deleted_by_restore_key(ino), &());
     }
-    for change in changes {
-        let rescan = || Change::new(txn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
-        let change = change.unwrap_or_else(rescan);
-        append_change(txn, &mut feed, change, lease, detail);
+    let rescan = || Change::new(txn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+    let row =
+        |change: Option<Change>| ChangeRow { detail, shared, ..new_row(txn, change.unwrap_or_else(rescan), lease) };
+    let rows = Vec::from_iter(changes.into_iter().map(row));
+    folder_feeds::copy_to_home(txn, &rows);
+    for row in rows {
+        append_row(txn, &mut feed, row);
     }
     txn.rows.put(&feed_key(txn.ctx.namespace), &feed);
 }
 
-pub(super) fn append_change(
-    txn: &mut Transaction,
-    feed: &mut FeedRow,
-    mut change: Change,
-    lease: Lease,
-    detail: Option<Detail>,
-) {
-    let hash = blake3::hash(&encode(&(feed.head, txn.ctx.at, &change)));
+pub(super) fn new_row(txn: &Transaction, change: Change, lease: Lease) -> ChangeRow {
+    ChangeRow { change, logged: txn.ctx.now, lease, author: txn.ctx.author, detail: None, shared: None }
+}
+
+pub(super) fn append_row(txn: &mut Transaction, feed: &mut FeedRow, mut row: ChangeRow) {
+    let hash = blake3::hash(&encode(&(feed.head, txn.ctx.at, &row.change)));
     let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     feed.head = FeedCursor::new(feed.head.number + 1, hash);
-    change.cursor = feed.head;
-    let row = ChangeRow { change, logged: txn.ctx.now, lease, author: txn.ctx.author, detail }.encode();
+    row.change.cursor = feed.head;
+    let row = row.encode();
     feed.bytes += row.len() as u64;
     txn.rows.put_bytes(&change_key(txn.ctx.namespace, feed.head.number), &row);
     if feed.head.number.is_multiple_of(TRIM_EVERY) {

@@ -3,7 +3,7 @@
 //! One policy covers the user's home and the shares that the user owns.
 
 use super::broker_clock::{Cutoff, before_recent_leap_ms};
-use super::{State, VERSION_2_QUOTA_DIVISOR, marks};
+use super::{State, VERSION_2_QUOTA_DIVISOR, inherited, marks};
 use crate::features::Feature;
 use crate::limits::limits;
 use crate::rows::{HISTORY_QUOTA_MULTIPLE, HistoryLimit, NamespaceRow, PolicyChange, Transaction, namespace_key};
@@ -78,7 +78,11 @@ pub fn history_limit(txn: &mut Transaction) -> Option<u64> {
 }
 
 pub fn retention_ms(txn: &mut Transaction) -> u64 {
-    txn.timeline().retention_ms.unwrap_or(limits().history_ms).max(owner_policy(txn).protect_ms)
+    let mut retention_ms = txn.timeline().retention_ms;
+    if retention_ms.is_none() && txn.ctx.namespace.is_share() {
+        retention_ms = inherited::retention_ms(txn);
+    }
+    retention_ms.unwrap_or(limits().history_ms).max(owner_policy(txn).protect_ms)
 }
 
 /// The position from which marks are protected against expiry, if any are.

@@ -17,7 +17,9 @@ impl Retention {
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
         let is_protected = match request {
-            HistoryRequest::SetRetention { retention_ms } => *retention_ms < history::owner_policy(txn).protect_ms,
+            HistoryRequest::SetRetention { retention_ms } | HistoryRequest::SetRetentionWithShares { retention_ms } => {
+                *retention_ms < history::owner_policy(txn).protect_ms
+            }
             // An unfinished share holds only copies, and `kfs share` purges those of its earlier passes.
             HistoryRequest::Purge { .. } if txn.is_in_unfinished_share() => false,
             HistoryRequest::Purge { before } => {
@@ -34,6 +36,9 @@ impl Retention {
         }
         let action = match request {
             HistoryRequest::SetRetention { retention_ms } => format!("a retention of {} s", retention_ms / 1000),
+            HistoryRequest::SetRetentionWithShares { retention_ms } => {
+                format!("a retention of {} s, also for the shares,", retention_ms / 1000)
+            }
             HistoryRequest::DeleteSnapshot { name } => format!("the deletion of the snapshot {:?}", shortened(name)),
             HistoryRequest::Purge { before: Some(mark) } => format!("a purge before version @{}", mark.id.0),
             HistoryRequest::Purge { before: None } => "a purge of all history".to_owned(),
@@ -61,6 +66,14 @@ fn destruction(txn: &mut Transaction, request: &HistoryRequest) -> Option<Action
         HistoryRequest::SetRetention { retention_ms } => {
             let (from_ms, to_ms) = (history::retention_ms(txn), *retention_ms);
             (to_ms < from_ms).then_some(ActionKind::ShortenedRetention { from_ms, to_ms })
+        }
+        HistoryRequest::SetRetentionWithShares { retention_ms } => {
+            let namespace = txn.ctx.namespace;
+            let mut from_ms = history::retention_ms(txn);
+            if !txn.rows.owned_shares(namespace).is_empty() || txn.rows.owner_copy(namespace).is_some() {
+                from_ms = from_ms.max(history::inherited::retention_ms(txn).unwrap_or(0));
+            }
+            (*retention_ms < from_ms).then_some(ActionKind::ShortenedRetention { from_ms, to_ms: *retention_ms })
         }
         HistoryRequest::DeleteSnapshot { name } => {
             let snapshot = history::snapshots(txn).into_iter().find(|snapshot| snapshot.name == *name)?;

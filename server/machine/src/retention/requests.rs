@@ -61,10 +61,8 @@ impl Retention {
                 self.sweep_pinned_later(txn.ctx.namespace);
                 self.clean_up(txn);
             }
-            HistoryRequest::SetRetention { retention_ms } => {
-                txn.update_timeline(|timeline| timeline.retention_ms = Some(*retention_ms));
-                self.clean_up(txn);
-            }
+            HistoryRequest::SetRetention { retention_ms } => self.set_retention(txn, *retention_ms, false),
+            HistoryRequest::SetRetentionWithShares { retention_ms } => self.set_retention(txn, *retention_ms, true),
             HistoryRequest::Purge { before } => {
                 if before.is_some_and(|mark| !history::is_readable(txn, &mark)) {
                     return Err(Refusal::Stale);
@@ -76,6 +74,23 @@ impl Retention {
             }
         }
         self.history_usage(txn).map(HistoryResponse::Usage)
+    }
+
+    fn set_retention(&mut self, txn: &mut Transaction, retention_ms: u64, shortens_shares: bool) {
+        let namespace = txn.ctx.namespace;
+        if !namespace.is_share()
+            && let Some(old_ms) = history::inherited::retention_ms(txn)
+        {
+            let inherited_ms = if shortens_shares { retention_ms } else { retention_ms.max(old_ms) };
+            history::inherited::store(txn, namespace, inherited_ms);
+            if inherited_ms < old_ms {
+                for share in txn.rows.owned_shares(namespace) {
+                    self.state.cleanups.entry(share).or_default();
+                }
+            }
+        }
+        txn.update_timeline(|timeline| timeline.retention_ms = Some(retention_ms));
+        self.clean_up(txn);
     }
 
     pub(super) fn history_usage(&self, txn: &mut Transaction) -> Result<HistoryUsage, Refusal> {

@@ -107,6 +107,9 @@ pub struct OwnerSettings {
     pub quota: Quota,
     pub quota_decision: Option<Position>,
     pub policy: PolicyChange,
+    /// From machine version 9: the retention that the user's shares inherit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -220,6 +223,14 @@ impl Transaction<'_> {
     /// The requester's membership in the current namespace.
     pub fn membership(&mut self) -> Membership {
         self.ctx.member_home.map(|home| self.rows.membership(self.ctx.namespace, home)).unwrap_or_default()
+    }
+
+    /// Runs `work` in another namespace of this partition.
+    pub fn within<T>(&mut self, namespace: NamespaceId, work: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::replace(&mut self.ctx.namespace, namespace);
+        let result = work(self);
+        self.ctx.namespace = outer;
+        result
     }
 
     pub fn is_in_unfinished_share(&mut self) -> bool {

@@ -7,6 +7,7 @@ mod folders;
 mod limits;
 mod members;
 mod memberships;
+mod retention;
 mod transfer;
 
 use super::*;
@@ -326,6 +327,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
         HistoryRequest::CreateSnapshot { name: "s".into(), mark: tree.mark },
         HistoryRequest::DeleteSnapshot { name: "s".into() },
         HistoryRequest::SetRetention { retention_ms: 1 },
+        HistoryRequest::SetRetentionWithShares { retention_ms: 1 },
         HistoryRequest::Purge { before: None },
     ];
     let groups = [

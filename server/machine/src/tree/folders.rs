@@ -5,6 +5,7 @@
 
 use super::save_inode;
 use crate::features::Feature;
+use crate::history::folder_feeds;
 use crate::kv::Kv;
 use crate::notice::Notice;
 use crate::rows::shares::{key, kind};
@@ -41,6 +42,7 @@ pub(super) fn register(txn: &mut Transaction, ino: Ino, share: NamespaceId) -> R
         return Err(Refusal::Invalid);
     }
     if let Some(earlier) = current.link().filter(|earlier| *earlier != ino) {
+        folder_feeds::end(txn, share);
         txn.results.reads_inode(earlier);
         let earlier = txn.inode(earlier)?;
         set_tag(txn, earlier, 0);

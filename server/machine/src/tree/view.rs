@@ -315,7 +315,7 @@ fn xattrs(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {
     Ok(Outcome::Xattrs(rows.into_iter().map(named).collect()))
 }
 
-fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
+pub fn statfs(txn: &mut Transaction) -> Result<Outcome, Refusal> {
     let row = txn.rows.quota_row(txn.ctx.namespace).ok_or(Refusal::Stale)?;
     // Reserved space counts as used only while it is unavailable to others.
     let reserved = if txn.ctx.has(Feature::Overshoot) { PerResource::default() } else { txn.ctx.reserved() };

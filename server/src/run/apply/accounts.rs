@@ -122,6 +122,13 @@ impl Apply {
             | AccountRequest::DeleteShare { share } => self.forward(caller, *share, request),
             AccountRequest::TransferShare(transfer) => self.transfer(Some(caller), transfer, now),
             AccountRequest::Shares { after } => Ok(self.shares(caller, *after)),
+            AccountRequest::SharesWithUsage { after } => {
+                let mut response = self.shares(caller, *after);
+                for share in response.shares_mut() {
+                    self.add_usage(caller, share);
+                }
+                Ok(response)
+            }
             AccountRequest::ShareRoots => Ok(self.share_roots(caller)),
             AccountRequest::Share { share } => {
                 let mut info = self.share(caller, *share)?;
@@ -226,6 +233,18 @@ impl Apply {
         info.folder = kfs_machine::folder(&mut self.partition_of(caller.home).store, caller.home, share);
         kfs_machine::add_limit_and_suspensions(&mut self.partition_of(share).store, &mut info);
         Ok(info)
+    }
+
+    fn add_usage(&mut self, caller: &Caller, share: &mut ShareInfo) {
+        if share.role.is_none() || share.suspended.contains(&caller.user) {
+            return;
+        }
+        let at = self.partition_of(share.namespace);
+        let Some(mut usage) = at.machine.share_usage(&mut at.store, share.namespace) else { return };
+        let beyond_disk = self.packs.usable_bytes().map_or(0, |usable| usage.free.bytes.saturating_sub(usable));
+        usage.total.bytes -= beyond_disk;
+        usage.free.bytes -= beyond_disk;
+        share.usage = Some(Box::new(usage));
     }
 
     fn share_roots(&mut self, caller: &Caller) -> AccountResponse {

@@ -1,9 +1,9 @@
 //! Copies a user's quota, history policy and usage to each partition where the user owns a share. Such a copy is an
-//! *owner copy*.
+//! *owner copy*. The changes in those shares travel the other way, to the feed of the user's home.
 
 use crate::state::own_records::OwnRecords;
 use crate::state::partition::Partition;
-use kfs_machine::{AccountRecord, OwnerCopy, OwnerState, ShareRecord, copied_homes};
+use kfs_machine::{AccountRecord, OwnerCopy, OwnerState, Relayed, ShareRecord, copied_homes};
 use proto::NamespaceId;
 use proto::message::PerResource;
 use std::collections::BTreeSet;
@@ -38,10 +38,22 @@ impl OwnerCopies {
                 self.has_users |= !homes.is_empty();
                 for home in homes.into_iter().take(USERS_PER_ROUND) {
                     Owner::read(partitions, own, home).send_changes(own);
+                    relay_feeds(partitions, own, home);
                 }
             }
         }
         self.next_round.filter(|_| self.has_users)
+    }
+}
+
+fn relay_feeds(partitions: &mut [Partition], own: &OwnRecords, home: NamespaceId) {
+    let home_partition = own.cluster().layout().partition_of(home);
+    for number in 0..partitions.len() {
+        let Ok([at_home, other]) = partitions.get_disjoint_mut([home_partition as usize, number]) else { continue };
+        for relayed in at_home.machine.next_relayed(&mut at_home.store, (&other.machine, &mut other.store), home) {
+            let to = if matches!(relayed, Relayed::Start { .. }) { other.number } else { home_partition };
+            drop(own.append_body(to, &AccountRecord::Share(Box::new(ShareRecord::Feed(relayed)))));
+        }
     }
 }
 

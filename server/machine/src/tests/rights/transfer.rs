@@ -84,6 +84,26 @@ fn a_transfers_proof_is_stored_from_version_5() {
 }
 
 #[test]
+fn a_transfer_shortens_no_retention() {
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    let retention_ms =
+        |world: &mut World| world.machine.share_usage(&mut world.kv, SHARE).expect("exists").retention_ms;
+    for (recipients_ms, expected_ms) in [(1000, YEAR_MS), (2 * YEAR_MS, 2 * YEAR_MS)] {
+        let Fixture { mut world, mut home, .. } = Fixture::new();
+        world.response_to(&mut home, Extension::History(HistoryRequest::SetRetention { retention_ms: YEAR_MS }));
+        let mut to = recipient(&mut world, REMOTE, None);
+        to.settings.inherited_ms = Some(recipients_ms);
+        transfer(&mut world, User::Owner, User::Stranger, to.clone()).expect("transfers");
+        assert_eq!(retention_ms(&mut world), expected_ms);
+
+        // Only a share that has not needed its old retention follows its new owner.
+        to.settings.inherited_ms = Some(3 * YEAR_MS);
+        append(&mut world, ShareRecord::OwnerCopy(to));
+        assert_eq!(retention_ms(&mut world), if recipients_ms < YEAR_MS { YEAR_MS } else { 3 * YEAR_MS });
+    }
+}
+
+#[test]
 fn open_sessions_continue_with_their_new_rights() {
     let Fixture { mut world, mut home, .. } = Fixture::new();
     let mut old = world.enter(9, User::Owner, Some(Role::Owner)).expect("opens");

@@ -1,7 +1,7 @@
 //! Describes account requests and records, without their keys.
 
 use super::{Description, list};
-use kfs_machine::{AccountRecord, ShareRecord, ShareRequest, StatusRequest};
+use kfs_machine::{AccountRecord, Relayed, ShareRecord, ShareRequest, StatusRequest};
 use proto::message::{AccountRequest, CredentialChange, ShareHandover};
 
 impl Description {
@@ -13,6 +13,7 @@ impl Description {
             AccountRequest::ChangeCredential { change, .. } => credential_change(change),
             AccountRequest::UserKey { user } => Description::new("user-key").with("of", user.to_string()),
             AccountRequest::Shares { after } => Description::new("shares").with("after", after.0),
+            AccountRequest::SharesWithUsage { after } => Description::new("share-usage").with("after", after.0),
             AccountRequest::ShareRoots => Description::new("share-roots"),
             AccountRequest::Share { share } => Description::new("share").with("share", share.0),
             AccountRequest::HomeTickets => Description::new("home-tickets"),
@@ -76,6 +77,9 @@ impl Description {
                 }
                 ShareRecord::Transfer { transfer, .. } => share_transfer(transfer),
                 ShareRecord::Destroy { share } => Description::new("destroy-share").with("share", share.0),
+                ShareRecord::Feed(
+                    Relayed::Start { share } | Relayed::Page { share, .. } | Relayed::End { share, .. },
+                ) => Description::new("relay-feed").with("share", share.0),
                 ShareRecord::OwnerCopy(owner_copy) => Description::new("mirror-quota").with("home", owner_copy.home.0),
             },
             AccountRecord::Revoked { decision } => Description::new("revoked").with("decision", decision.to_string()),
