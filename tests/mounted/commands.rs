@@ -6,6 +6,7 @@ pub mod doctor;
 mod file_commands;
 mod helper;
 mod messages;
+mod paths;
 mod shell;
 
 use crate::{executable, mounted, shared};
@@ -57,29 +58,21 @@ fn a_relative_path_is_the_file_that_the_shell_means() {
 }
 
 #[test]
-fn a_script_that_means_the_root_changes_no_other_file() {
+fn a_relative_path_in_a_mount_never_starts_at_the_root() {
     let mount = mounted("rooted");
     shared().user_add("rooted-other").unwrap();
     let body = r#"
         mkdir -p backup old/data data; echo root | tee lock data/file; echo inner | tee old/{new,a.tmp}; cd old
-        for command in 'rm -f lock' 'mv /data lock' 'put new backup/' 'mkdir -p backup/today' 'cp /lock lock' \
-            'rm --glob *.tmp' "get -rT --delete data $1" "get -rT --delete . $1"; do
-            (set -f; fails 'could start here or at the root' kfs $command)
-        done
-        fails 'could start here' kfs shell <<<'DELETE lock'
-        touch "$1/data"; fails 'could start here' kfs shell <<<"UPLOAD $1/data data"
+        kfs rm -f lock; kfs mkdir -p backup/today; kfs put new backup/; kfs cp /lock lock; kfs rm --glob '*.tmp'
+        kfs shell <<<'DELETE lock'; kfs get -rT --delete backup "$1/mirror"; test -e "$1/mirror/new"
         for command in 'put new' 'put new new' 'get new'; do fails 'onto itself' kfs $command; done
         fails 'onto itself' kfs shell <<<'UPLOAD new new'
         fails 'leads out of' kfs rm ../../elsewhere
-        fails 'write /old' kfs du "$PWD"
-        test "$(cd ..; echo */*)" = 'data/file old/a.tmp old/data old/new'
-        kfs cp new lock; kfs mkdir 'photos [2024]'; kfs share data rooted-other
-        fails 'could start here' env -C data kfs put - dump <new; env -C data kfs put - ./dump <new
+        test "$(cd ..; echo lock */* old/*/*)" = 'lock data/file old/backup old/data old/new old/backup/new old/backup/today'
 
         export KFS_USER=rooted-other KFS_PASSWORD_FILE=$passwords/rooted-other.password
         kfs put new /lock; grep root ../lock
-        fails 'could start here' kfs mv /lock moved
-        fails 'add --user rooted' kfs get -rT --delete ./data "$1/mirror"
+        fails 'another login' kfs mv /lock moved
         kfs mv new moved; test -e moved"#;
     script(shared(), "rooted", mount.path(), body);
 }

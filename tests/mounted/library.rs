@@ -170,13 +170,11 @@ fn a_running_handle_follows_a_new_share_and_its_revocation() {
     assert_eq!(kind(member.read(file)), ErrorKind::NotFound);
     let mut before = owner.watch("/team", None).unwrap();
     shared().kfs("library-owner", &["share", "/team", "library-member"]).finish().unwrap();
-    let error =
-        run::wait_for("the watch's end", COMMAND_BOUND, || before.recv_timeout(Default::default()).err()).unwrap();
-    assert_eq!(error.kind(), ErrorKind::Expired, "{error}");
 
     let mut watcher = member.watch_closed(share, None).unwrap();
     owner.write("/team/file", "two").unwrap();
     assert_eq!(next(&mut watcher), (ChangeKind::Close, file.into()));
+    assert_eq!(next(&mut before), (ChangeKind::Write, "/team/file".into()));
     assert_eq!(member.read(file).unwrap(), b"two");
     assert_eq!([names(&member, "/"), names(&member, "/Shared")], [["Shared"], ["library-owner"]]);
     assert!(owner.list("/").unwrap().iter().all(|entry| entry.metadata.kind == FileKind::Dir));
@@ -185,7 +183,9 @@ fn a_running_handle_follows_a_new_share_and_its_revocation() {
     assert_eq!(contents, ["one", "two"]);
 
     assert_eq!(kind(member.write(file, "three")), ErrorKind::PermissionDenied);
-    assert_eq!(kind(owner.rename("/team/file", "/file")), ErrorKind::CrossesShares);
+    assert_eq!(kind(member.rename(file, "/file")), ErrorKind::PermissionDenied);
+    owner.rename("/team/file", "/file").unwrap();
+    assert_eq!((owner.read("/file").unwrap(), names(&owner, "/team")), (b"two".into(), Vec::new()));
     assert_eq!(kind(owner.create("/team")), ErrorKind::IsADirectory);
     shared().kfs("library-owner", &["unshare", "/team", "library-member"]).finish().unwrap();
     assert_eq!(kind(member.read(file)), ErrorKind::NotFound);

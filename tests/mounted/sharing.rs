@@ -5,6 +5,7 @@ mod comparison;
 mod first_share;
 mod folders;
 pub mod members;
+mod own_shares;
 mod share_history;
 mod shared_dir;
 pub mod shares;

@@ -1,6 +1,6 @@
 //! `kfs autostart`: prepares a mount at boot or a sync at login, or removes one.
 
-mod fstab;
+pub(super) mod fstab;
 mod user_unit;
 
 pub(super) use fstab::boot_mounts;

@@ -30,12 +30,16 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
     let paths = [sources, &[to.into()]].concat();
     ensure!(paths.iter().all(|path| !path.is_empty()), "a path is empty; name a file or directory");
     // An ambiguous source is refused too, because the target may publish it.
-    let location = Location::of_files(&args.access, &paths, Intent::Change)?;
+    let mut location = Location::find(&args.access, &paths, Intent::Write)?;
+    if args.flags.mirrors_onto_target() {
+        location = location.removing(sources.len()..paths.len());
+    }
     // In scp and rclone, these spellings ask for an upload or a download.
-    for path in &paths {
-        let starts = if location.is_local() { &["~"][..] } else { &[".", "..", "~"] };
+    for path in paths.iter().map(Path::new) {
+        let is_dotted =
+            [".", ".."].iter().any(|start| path.starts_with(start)) && location.rooted().any(|it| it == path);
         ensure!(
-            !looks_like_address(path) && !starts.iter().any(|start| Path::new(path).starts_with(start)),
+            !looks_like_address(path.as_os_str()) && !path.starts_with("~") && !is_dotted,
             "cannot copy with the path {}: cp takes only remote paths; start it with /, or use `kfs get` or `kfs put`",
             shown(path)
         );

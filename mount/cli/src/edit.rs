@@ -45,7 +45,7 @@ pub(super) struct MvArgs {
 
 pub(super) fn mkdir(args: &MkdirArgs) -> Result<()> {
     let terminal = Terminal::default();
-    let location = Location::of_files(&args.access, &args.paths, Intent::Create)?;
+    let location = Location::find(&args.access, &args.paths, Intent::Create)?;
     connection::change(location.tuned(Config::for_metadata_only)?, async |remote, paths| {
         let failures = Failures::new(&terminal);
         let mode = 0o777 & !umask();
@@ -61,7 +61,7 @@ pub(super) fn mv(args: &MvArgs) -> Result<()> {
     let (paths, terminal) = ([&args.paths[..], args.target_directory.as_slice()].concat(), Terminal::default());
     let [_, .., to] = &paths[..] else { bail!(Usage("the target is missing; name it last")) };
     ensure!(args.target_directory.is_none() || !to.is_empty(), Usage("the directory of -t is empty; name one"));
-    let location = Location::of_files(&args.access, &paths, Intent::Change)?;
+    let location = Location::find(&args.access, &paths, Intent::Write)?.removing(0..paths.len() - 1);
     connection::change(location.tuned(Config::for_metadata_only)?, async |remote, paths| {
         let (to, sources) = paths.split_last().expect("there is a target");
         if args.target_directory.is_some() {

@@ -9,18 +9,19 @@ use super::terminal::Terminal;
 use crate::location::Spellings;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
-use kfs_engines::remote::{Entry, Tree, Visited, walk};
+use kfs_engines::remote::{Entry, Syntax, Tree, Visited, Wildcard, walk};
 use kfs_engines::report::Failures;
 use proto::Time;
 use proto::message::{Attr, FileKind};
 use search::{Node, Search};
 use std::cmp::Ordering;
-use std::ffi::{CString, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
@@ -33,14 +34,14 @@ pub(super) struct FindArgs {
     #[command(flatten)]
     pub access: Access,
     /// The last name matches GLOB.
-    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
-    name: Vec<OsString>,
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true, value_parser = wildcard(false))]
+    name: Vec<Wildcard>,
     /// Like --name, but ignores case.
-    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
-    iname: Vec<OsString>,
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true, value_parser = wildcard(true))]
+    iname: Vec<Wildcard>,
     /// The whole path matches GLOB, whose wildcards also match slashes.
-    #[arg(long, value_name = "GLOB", allow_hyphen_values = true)]
-    path: Vec<OsString>,
+    #[arg(long, value_name = "GLOB", allow_hyphen_values = true, value_parser = wildcard(false))]
+    path: Vec<Wildcard>,
     /// The type is one of these: f (file), d (directory), l (symlink), p, s, c or b. Separate them with commas.
     #[arg(long = "type", value_name = "TYPE", value_delimiter = ',', value_parser = parse_kind, action = clap::ArgAction::Set)]
     kinds: Vec<FileKind>,
@@ -159,9 +160,8 @@ impl FindArgs {
     }
 
     fn accepts(&self, path: &OsStr, attr: &Attr, now_nanos: i128) -> bool {
-        self.name.iter().all(|glob| is_match(glob, last_name(path), 0))
-            && self.iname.iter().all(|glob| is_match(glob, last_name(path), libc::FNM_CASEFOLD))
-            && self.path.iter().all(|glob| is_match(glob, path, 0))
+        self.name.iter().chain(&self.iname).all(|glob| glob.matches(last_name(path).as_bytes()))
+            && self.path.iter().all(|glob| glob.matches(path.as_bytes()))
             && (self.kinds.is_empty() || self.kinds.contains(&attr.kind))
             && self.size.iter().all(|(number, unit)| number.accepts(attr.size.div_ceil(*unit).into()))
             && self.mtime.iter().all(|number| number.accepts_days(age_nanos(attr.mtime, now_nanos)))
@@ -249,10 +249,11 @@ fn last_name(path: &OsStr) -> &OsStr {
 }
 
 /// Matches as find(1) does: wildcards match dots and slashes, and braces are literal.
-fn is_match(glob: &OsStr, text: &OsStr, flags: libc::c_int) -> bool {
-    let (Ok(glob), Ok(text)) = (CString::new(glob.as_bytes()), CString::new(text.as_bytes())) else { return false };
-    // SAFETY: both are C strings that outlive the call.
-    unsafe { libc::fnmatch(glob.as_ptr(), text.as_ptr(), flags) == 0 }
+fn wildcard(ignores_case: bool) -> impl TypedValueParser<Value = Wildcard> {
+    OsStringValueParser::new().try_map(move |glob| {
+        Wildcard::new(glob.as_bytes(), Syntax { has_braces: false, ignores_case })
+            .context("the pattern has a reversed range or a final backslash")
+    })
 }
 
 #[cfg(test)]

@@ -2,7 +2,10 @@
 
 mod diff;
 mod manage;
+mod purge;
 mod restore;
+mod retention;
+mod scope;
 mod usage;
 mod versions;
 
@@ -49,7 +52,7 @@ pub(super) enum Command {
 pub(super) fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Versions { access, json, author, path } => {
-            connection::read(Location::find(&access, &[path])?, async |home, paths| {
+            connection::read(Location::for_history(&access, &[path])?, async |home, paths| {
                 for path in glob::expand(home, paths, &[None]).await? {
                     if !json && path != paths[0] {
                         kfs_base::outln!("{}:", shown(&path))?;
@@ -62,8 +65,8 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
         Command::Restore(args) => restore::restore(args),
         Command::Undelete(args) => restore::undelete(&args),
         Command::Diff(mut args) => {
-            let location = Location::find(&args.access, from_ref(&args.path))?;
-            let sync = location.folder_sync();
+            let location = Location::for_history(&args.access, from_ref(&args.path))?;
+            let sync = location.nearest_folder_sync();
             connection::read(location, async |home, paths| {
                 args.path.clone_from(&paths[0]);
                 diff::run(home, &args, &sync).await

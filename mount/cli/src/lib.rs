@@ -41,7 +41,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.";
+const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.\n\
+    A path into a mount or synced folder can stand for its remote path. kfs:///PATH is always remote.";
 
 /// Work with files that kfs stores, without a mount.
 #[derive(Parser)]
@@ -176,7 +177,7 @@ fn run(args: Vec<OsString>) -> ExitCode {
         Command::Rm(args) => remove::run(&args),
         Command::Mkdir(args) => edit::mkdir(&args),
         Command::Mv(args) => edit::mv(&args),
-        Command::Recover(args) => Location::of_files(&args.access, &[], Intent::Read).and_then(|location| {
+        Command::Recover(args) => Location::resolve(&args.access, &[], Intent::Read).and_then(|location| {
             connection::with_cleanup(location, async |remote, _| recover::recover(remote, &args).await, async || {})
         }),
         Command::Shell(args) => shell::run(&args),

@@ -3,14 +3,16 @@
 use super::terminal::Terminal;
 use crate::location::Spellings;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use futures_util::{StreamExt, stream};
+use futures_util::StreamExt;
 use indicatif::{BinaryBytes, ProgressBar};
 use kfs_base::escape::{printable, shown};
 use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_engines::history::author;
-use kfs_engines::remote::place::{Place, may_link_to_share, shown_mode};
-use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, is_moved, join, names, pipeline, walk};
+use kfs_engines::remote::place::{may_link_to_share, shown_mode};
+use kfs_engines::remote::{
+    Entry, RemoteError, Tree, VIRTUAL_INO, Visited, is_moved, join, names, pipeline, virtual_attr, walk,
+};
 use kfs_engines::report::Failures;
 use proto::message::{Attr, Author, FileKind, Listed, Owner};
 use proto::{Ino, Time};
@@ -19,8 +21,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-
-const VIRTUAL_INO: Ino = Ino(0);
 
 #[derive(clap::Args)]
 pub(super) struct LsArgs {
@@ -167,16 +167,13 @@ async fn sorted(
     format: Format,
     failures: &Failures<'_>,
 ) -> anyhow::Result<Vec<OsString>> {
-    let (mut entries, mut rows, mut virtual_dirs) =
-        (std::pin::pin!(tree.open_all(paths).zip(stream::iter(paths))), Vec::new(), Vec::new());
-    while let Some((entry, path)) = entries.next().await {
-        match entry {
-            Err(RemoteError::OutsideShares { .. }) => virtual_dirs.push(path.clone()),
-            entry => rows.extend(failures.check(entry)?.map(|entry| (path.as_bytes().to_vec(), entry.attr))),
-        }
+    let mut entries = std::pin::pin!(tree.open_all(paths));
+    let mut rows = Vec::new();
+    while let Some(entry) = entries.next().await {
+        rows.extend(failures.check(entry)?.map(|entry| (entry.path.into_encoded_bytes(), entry.attr)));
     }
     rows.sort_by(|a, b| (a.1.kind == FileKind::Dir).cmp(&(b.1.kind == FileKind::Dir)).then(format.compare(a, b)));
-    Ok(rows.iter().map(|(path, _)| OsStr::from_bytes(path).to_owned()).chain(virtual_dirs).collect())
+    Ok(rows.iter().map(|(path, _)| OsStr::from_bytes(path).to_owned()).collect())
 }
 
 async fn list_one(tree: &Tree, path: &OsStr, format: Format, spellings: &Spellings) -> anyhow::Result<()> {
@@ -233,18 +230,17 @@ async fn link_rows(tree: &Tree, dir: &OsStr, links: Vec<Listed>, format: Format)
 async fn open(tree: &Tree, path: &OsStr) -> Result<Listing, RemoteError> {
     let names = names(path)?;
     let shares = async { if names.is_empty() { tree.shares_entry().await } else { Ok(None) } };
-    let (opened, shares) = tokio::join!(tree.open(path), shares);
-    if matches!(opened, Err(RemoteError::OutsideShares { .. }))
-        && let Place::Directory(entries) = tree.place(path, &names).await?
-    {
-        let attr = virtual_dir(tree.resolve(OsStr::new("/")).await?);
-        return Ok(Listing::Directory(entries.into_iter().map(|name| (name, attr.clone())).collect(), None));
+    let (opened, shares) = tokio::join!(tree.open_for_walk(path), shares);
+    let opened = opened?;
+    if opened.is_virtual() {
+        let row = |(name, _): (proto::Name, _)| (name.as_bytes().to_vec(), opened.attr.clone());
+        return Ok(Listing::Directory(opened.virtual_children().await?.into_iter().map(row).collect(), None));
     }
-    let Entry { tree, attr, .. } = opened?;
+    let Entry { tree, attr, .. } = opened;
     if attr.kind != FileKind::Dir {
         return Ok(Listing::File(tree, attr));
     }
-    let rows = Vec::from_iter(shares?.map(|name| (name.as_bytes().to_vec(), virtual_dir(attr.clone()))));
+    let rows = Vec::from_iter(shares?.map(|name| (name.as_bytes().to_vec(), virtual_attr(attr.clone()))));
     Ok(Listing::Directory(rows, Some((tree, attr.ino))))
 }
 
@@ -304,11 +300,6 @@ async fn last_writer(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<Option<Au
         position = next;
     }
     Ok(None)
-}
-
-/// The attributes shown for `/Shared` and the entries that lead to a share.
-fn virtual_dir(root: Attr) -> Attr {
-    Attr { ino: VIRTUAL_INO, mode: 0o755, nlink: 1, ..root }
 }
 
 /// Prints a listing for the VIEW command of `kfs shell`.

@@ -1,160 +1,159 @@
 //! Decides what a command's path arguments mean: which login to use, and which remote paths.
 //!
-//! In a mount or synced folder, a relative path is the file that the shell means. Elsewhere, or with a connection flag,
-//! it starts at the remote root.
+//! A path that leads into a mount or synced folder is the file that the shell means. Any other starts at the remote
+//! root, and so does every path with `kfs://` or a connection flag.
 
 mod ambiguity;
+mod argument;
 mod folder_sync;
+mod local_places;
 mod login;
 mod origin;
 mod renames;
 mod spellings;
 
-pub use ambiguity::explain_missing;
+pub use argument::as_url;
 pub use folder_sync::FolderSync;
 pub use login::Connecting;
 pub use origin::Origin;
 pub use spellings::Spellings;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use argument::{Argument, Start, url};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
 use kfs_config::Config;
-use kfs_engines::remote::{Tree, check_length, join, means_directory};
+use kfs_engines::remote::{Advised, Tree, check_length};
 use kfs_sys::mountinfo;
 use std::cell::OnceCell;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The default of `--timeout`. The configuration is not loaded yet, because its place depends on the paths.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Location {
     access: Access,
+    /// The mount or synced folder whose login the command uses.
     origin: Option<Origin>,
-    /// The arguments as the user wrote them.
-    given: Vec<OsString>,
+    arguments: Vec<Argument>,
     /// One remote path for each argument.
     paths: Vec<OsString>,
-    subject: Subject,
     intent: Intent,
+    /// The command does not take a mount's files for the current ones, so the mount may have `at=`.
+    allows_past_mount: bool,
+    /// The arguments at or below which the command deletes.
+    removed: Range<usize>,
+    /// The target is spelled like a source, so it may repeat a path in the home directory.
+    mirrors_home: bool,
     /// Loaded once, because its file may be a pipe.
     config: OnceCell<Config>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Subject {
-    /// The current files. An absolute path is remote, so that a backup can mirror local paths.
-    Files,
-    /// Versions or shares. Any path that leads into a mount or synced folder is local.
-    History,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     Read,
-    /// A read that decides which local files are deleted.
-    Mirror,
-    /// A read that decides what is published or changed later.
+    /// A read that decides what is deleted, published or changed later.
     Select,
     /// A change that cannot be meant for an existing file, such as `mkdir`.
     Create,
-    /// Also purging and sharing.
+    /// A change that creates or replaces its target.
+    Write,
+    /// A change of what exists. Also purging and sharing.
     Change,
 }
 
 impl Intent {
     pub fn is_change(self) -> bool {
-        matches!(self, Intent::Create | Intent::Change)
+        matches!(self, Intent::Create | Intent::Write | Intent::Change)
     }
 }
 
 impl Location {
-    /// For a command about versions or shares. It uses the login of the paths' mount or synced folder, or else that of
-    /// the working directory.
-    pub fn find(access: &Access, paths: &[OsString]) -> Result<Location> {
-        Location::within_timeout(access, paths, Subject::History)
+    /// Uses the login of the paths' mount or synced folder, or else the user's own. For a user who has none, that of
+    /// the working directory stands in.
+    pub fn find(access: &Access, paths: &[OsString], intent: Intent) -> Result<Location> {
+        Location::resolve(access, paths, intent)?.with_any_login()
     }
 
-    /// For a command about the current files. Without a relative path, it uses the user's own login.
-    pub fn of_files(access: &Access, paths: &[OsString], intent: Intent) -> Result<Location> {
-        let location = Location::within_timeout(access, paths, Subject::Files)?;
-        if intent.is_change() { location.changing(intent) } else { Ok(Location { intent, ..location }) }
-    }
-
-    /// [`Location::find`] for the working directory, unless a path is given.
-    pub fn find_or_default(access: &Access, path: Option<OsString>) -> Result<Location> {
-        Location::find(access, &[path.unwrap_or_else(|| default_path(access))])
-    }
-
-    fn within_timeout(access: &Access, paths: &[OsString], subject: Subject) -> Result<Location> {
-        paths.iter().try_for_each(|path| check_length(path))?;
-        let Some(timeout) = access.timeout else { return Location::resolve(access, paths, subject) };
-        // A lookup in a stalled mount blocks its thread.
-        let (access, paths) = (access.clone(), paths.to_vec());
-        let (sender, resolved) = std::sync::mpsc::sync_channel::<Result<Location>>(1);
-        let resolver = std::thread::Builder::new()
-            .spawn(move || sender.send(Location::resolve(&access, &paths, subject)).is_ok())
-            .context("cannot start a thread")?;
-        let location = resolved.recv_timeout(timeout).ok();
-        let location = location.context("timed out looking up the path; see `kfs status`, or raise --timeout")?;
-        // Loading a configuration may set environment variables, which needs a single thread.
-        let _ = resolver.join();
-        location
-    }
-
-    fn resolve(access: &Access, given: &[OsString], subject: Subject) -> Result<Location> {
-        let mut location = Location {
-            access: access.clone(),
-            origin: None,
-            given: given.to_vec(),
-            paths: given.to_vec(),
-            subject,
-            intent: Intent::Read,
-            config: OnceCell::new(),
-        };
-        let has_relative = given.iter().any(|path| Path::new(path).is_relative());
-        if has_connection_flags(access) || subject == Subject::Files && !has_relative {
-            return Ok(location);
-        }
-        let mounts = mountinfo::read().context("cannot read the mount table")?;
-        let here = || Origin::of_working_dir(&mounts);
-        if subject == Subject::Files && std::env::current_dir().is_ok() && here()?.is_none() {
-            return Ok(location);
-        }
-        for (path, resolved) in given.iter().map(Path::new).zip(&mut location.paths) {
-            ensure!(!path.as_os_str().is_empty(), "the path is empty; name a file or directory");
-            if subject == Subject::Files && path.is_absolute() {
-                continue;
-            }
-            let Some((origin, remote)) = Origin::of_path(&mounts, path)? else {
-                ensure!(
-                    path.is_absolute() || here()?.is_none(),
-                    "{} leads out of this mount or synced folder; start a remote path with /",
-                    shown(path)
-                );
-                continue;
-            };
-            ensure!(
-                location.origin.is_none_or(|other| other.is_same(&origin)),
-                "the paths are in different mounts or synced folders; run one command for each"
-            );
-            ensure!(
-                !matches!(origin, Origin::Mount(_)) || remote.iter().all(|name| name != ambiguity::HISTORY_DIR),
-                "{} is in {}, which commands do not enter; name the current path, and add --at WHEN",
-                shown(path),
-                ambiguity::HISTORY_DIR
-            );
-            *resolved = match subject {
-                Subject::Files if remote == from_root(path) => path.into(),
-                Subject::Files => with_ending(remote.into(), path.as_os_str()),
-                Subject::History => remote.into(),
-            };
-            location.origin = Some(origin);
-        }
-        if location.origin.is_none() {
-            location.origin = here()?;
+    /// [`Location::find`] for a command about versions or shares, to which a final slash or dot means nothing.
+    pub fn for_history(access: &Access, paths: &[OsString]) -> Result<Location> {
+        ensure!(paths.iter().all(|path| !path.is_empty()), "the path is empty; name a file or directory");
+        let mut location = Location::find(access, paths, Intent::Read)?.allowing_past_mount();
+        for (path, _) in location.paths.iter_mut().zip(&location.arguments).filter(|(_, it)| it.is_local()) {
+            *path = from_root(&path).into();
         }
         Ok(location)
+    }
+
+    /// [`Location::for_history`] for the working directory, unless a path is given.
+    pub fn for_history_or_default(access: &Access, path: Option<OsString>) -> Result<Location> {
+        Location::for_history(access, &[path.unwrap_or_else(|| default_path(access))])
+    }
+
+    /// For a command whose path, by default the working directory, only selects the login.
+    pub fn for_account(access: &Access, path: Option<OsString>) -> Result<Location> {
+        Ok(Location { arguments: Vec::new(), paths: Vec::new(), ..Location::for_history_or_default(access, path)? })
+    }
+
+    /// [`Location::find`] for a command that chooses its login itself.
+    pub fn resolve(access: &Access, given: &[OsString], intent: Intent) -> Result<Location> {
+        given.iter().try_for_each(|path| check_length(path))?;
+        let found = match has_connection_flags(access) {
+            true => given.iter().map(|path| (Argument::remote(path), None)).collect(),
+            false => argument::look_up(given, access.timeout.unwrap_or(LOOKUP_TIMEOUT))?,
+        };
+        let (arguments, origins): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        let mut origins = origins.into_iter().flatten();
+        let origin = origins.next();
+        ensure!(
+            origin.as_ref().is_none_or(|first| origins.all(|other| first.is_same(&other))),
+            "the paths are in different mounts or synced folders; run one command for each, or give remote paths"
+        );
+        let location = Location {
+            access: access.clone(),
+            origin,
+            paths: arguments.iter().map(|argument| argument.remote.clone()).collect(),
+            arguments,
+            intent,
+            allows_past_mount: false,
+            removed: 0..0,
+            mirrors_home: false,
+            config: OnceCell::new(),
+        };
+        if intent.is_change() { location.changing(intent) } else { Ok(location) }
+    }
+
+    /// Lets the login of the working directory's mount or synced folder stand in, if the user has none.
+    pub fn with_any_login(mut self) -> Result<Location> {
+        if self.origin.is_some() || has_connection_flags(&self.access) {
+            return Ok(self);
+        }
+        let Some(here) = working_origin() else { return Ok(self) };
+        let is_read_only = matches!(&here, Origin::Mount(mount) if mount.is_read_only());
+        if has_login(self.config()?) || is_read_only && self.intent.is_change() {
+            return Ok(self);
+        }
+        if matches!(here, Origin::Folder { .. }) {
+            self.config.take();
+        }
+        Ok(Location { origin: Some(here), ..self })
+    }
+
+    pub fn allowing_past_mount(self) -> Location {
+        Location { allows_past_mount: true, ..self }
+    }
+
+    pub fn mirroring_home(self) -> Location {
+        Location { mirrors_home: true, ..self }
+    }
+
+    /// Names the arguments at or below which the command deletes.
+    pub fn removing(self, removed: Range<usize>) -> Location {
+        Location { removed, ..self }
     }
 
     /// The remote paths. Call [`Location::check`] before you use them on the server.
@@ -163,30 +162,44 @@ impl Location {
     }
 
     pub fn spellings(&self) -> Spellings {
-        Spellings::new(&self.paths, &self.given)
-    }
-
-    /// Whether relative paths start at the working directory.
-    pub fn is_local(&self) -> bool {
-        self.origin.is_some()
+        let typed = |it: &Argument| if it.is_local() { it.given.clone().into() } else { it.remote.clone() };
+        Spellings::new(&self.paths, &Vec::from_iter(self.arguments.iter().map(typed)))
     }
 
     pub fn intent(&self) -> Intent {
         self.intent
     }
 
-    /// The relative arguments that name another file than they would from the root, each with its remote path.
-    pub fn moved(&self) -> impl Iterator<Item = (&Path, &Path)> {
-        self.relative().filter(|(given, remote)| given != remote)
+    /// The arguments that name another file than they would from the root, each with its remote path.
+    pub fn translated(&self) -> impl Iterator<Item = (&Path, &Path)> {
+        self.arguments.iter().filter(|it| it.is_translated()).map(|it| (it.given.as_path(), Path::new(&it.remote)))
     }
 
-    fn relative(&self) -> impl Iterator<Item = (&Path, &Path)> {
-        let pairs = self.given.iter().map(Path::new).zip(self.paths.iter().map(Path::new));
-        pairs.filter(|(given, _)| given.is_relative())
+    /// The arguments that start at the root without saying so.
+    pub fn rooted(&self) -> impl Iterator<Item = &Path> {
+        self.arguments.iter().filter(|it| it.start == Start::Root).map(|it| it.given.as_path())
+    }
+
+    /// Whether a shell pattern can have matched both the first argument and this local path.
+    pub fn may_be_beside(&self, local: &Path) -> bool {
+        match (&self.arguments[0].start, &self.origin) {
+            (Start::Url, _) => false,
+            (Start::Entrance(entrance), _) => local.starts_with(entrance),
+            (Start::WorkingDir, Some(origin)) => local.is_relative() || local.starts_with(origin.dir()),
+            _ => true,
+        }
     }
 
     pub fn folder_sync(&self) -> FolderSync {
         FolderSync::of(self.origin.as_ref())
+    }
+
+    /// [`Location::folder_sync`], or else that of the working directory, for a command whose result sync could undo.
+    pub fn nearest_folder_sync(&self) -> FolderSync {
+        if self.origin.is_some() || has_connection_flags(&self.access) {
+            return self.folder_sync();
+        }
+        FolderSync::of(working_origin().as_ref())
     }
 
     /// Refuses a read-only mount, and makes [`Location::check`] refuse ambiguous arguments.
@@ -234,24 +247,36 @@ impl Location {
 
     /// Fails unless the remote paths in `home` are the files that the user means.
     pub async fn check(&self, home: &Tree) -> Result<()> {
-        let Some(origin) = &self.origin else {
-            return ambiguity::refuse_local(self.relative().map(|(given, _)| given), self.intent).await;
-        };
-        origin.check_account(home)?;
-        if self.subject == Subject::Files && self.intent != Intent::Read {
-            ambiguity::refuse_rooted(home, self).await?;
+        if has_connection_flags(&self.access) {
+            ambiguity::refuse_local(self.rooted(), self.intent).await?;
         }
-        if !matches!(self.intent, Intent::Read | Intent::Mirror) {
-            let is_local = |path: &&Path| self.subject == Subject::History || path.is_relative();
-            renames::check(home, self.given.iter().map(Path::new).filter(is_local)).await?;
+        if let Some(origin) = &self.origin {
+            origin.check_account(home)?;
+            ambiguity::refuse_remote(self, home).await?;
+            if self.intent != Intent::Read {
+                ambiguity::refuse_two_logins(self, home)?;
+                ambiguity::refuse_whole_entrance(self, home)?;
+                renames::check(home, self.arguments.iter().filter(|it| it.is_local()).map(|it| it.given.as_path()))
+                    .await?;
+            }
+        }
+        if !matches!(self.intent, Intent::Read | Intent::Change) {
+            local_places::refuse_copy(home, self.rooted(), self.mirrors_home).await?;
         }
         Ok(())
     }
 
-    /// See [`explain_missing`].
+    /// Adds advice to an error that a misread path may have caused.
     pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
-        let is_explained = self.subject == Subject::Files || has_connection_flags(&self.access);
-        if is_explained { explain_missing(error, &self.given) } else { error }
+        ambiguity::explain_missing(error, self.rooted())
+    }
+
+    /// Adds advice to a failure to reach the mount or synced folder that an argument enters.
+    fn explain_entrance(&self, error: anyhow::Error) -> anyhow::Error {
+        match self.arguments.iter().find(|it| matches!(it.start, Start::Entrance(_))) {
+            Some(argument) => Advised::wrap(error, format!("for a remote path, write {}", url(&argument.given))),
+            None => error,
+        }
     }
 }
 
@@ -262,7 +287,11 @@ pub fn default_path(access: &Access) -> OsString {
 
 /// Whether the working directory is in a mount or synced folder.
 pub fn is_inside() -> bool {
-    mountinfo::read().is_ok_and(|mounts| matches!(Origin::of_working_dir(&mounts), Ok(Some(_))))
+    working_origin().is_some()
+}
+
+fn working_origin() -> Option<Origin> {
+    Origin::of_working_dir(&mountinfo::read().ok()?).ok()?
 }
 
 /// The absolute form of a remote path.
@@ -270,30 +299,12 @@ pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
-/// Keeps a final slash or dot, by which commands tell a directory's content from the directory.
-fn with_ending(remote: OsString, given: &OsStr) -> OsString {
-    if Path::new(given).file_name().is_none() || given.as_bytes().ends_with(b"/.") {
-        join(&remote, Component::CurDir.as_os_str())
-    } else if means_directory(given) {
-        join(&remote, "".as_ref())
-    } else {
-        remote
-    }
+fn has_login(Config { brokers, credential, user, .. }: &Config) -> bool {
+    brokers.is_some() || credential.is_some() || user.is_some()
 }
 
 fn has_connection_flags(access: &Access) -> bool {
     let Access { brokers, user, password_file, credential, config, prefix, timeout: _ } = access;
     [brokers, user, prefix].into_iter().any(Option::is_some)
         || [password_file, credential, config].into_iter().any(Option::is_some)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_remote_path_ends_as_the_argument_does() {
-        let ended = ["a", "a/", ".", "./", "..", "a/."].map(|given| with_ending("/d".into(), given.as_ref()));
-        assert_eq!(ended, ["/d", "/d/", "/d/.", "/d/.", "/d/.", "/d/."]);
-    }
 }

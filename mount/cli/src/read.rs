@@ -68,12 +68,13 @@ impl View {
     }
 
     fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> anyhow::Result<Location> {
-        if self.at.is_some() { Location::find(access, paths) } else { Location::of_files(access, paths, intent) }
+        let location = Location::find(access, paths, intent)?;
+        Ok(if self.at.is_some() { location.allowing_past_mount() } else { location })
     }
 
     /// Refuses to download a current file onto itself.
     pub fn check_download(&self, location: &Location, flags: &Flags, to: &OsStr) -> anyhow::Result<()> {
-        let mut current = location.moved().filter(|_| self.at.is_none());
+        let mut current = location.translated().filter(|_| self.at.is_none());
         current.try_for_each(|(source, remote)| flags.refuse_same_file(source, to.as_ref(), remote))
     }
 
@@ -121,7 +122,7 @@ impl CatArgs {
 pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
     if args.deleted {
         anyhow::ensure!(args.paths.len() <= 1, "--deleted takes one directory, or one pattern in quotes");
-        let location = Location::find_or_default(&args.access, args.paths.first().cloned())?;
+        let location = Location::for_history_or_default(&args.access, args.paths.first().cloned())?;
         return connection::read(location, async |home, paths| print_deleted(home, &paths[0], &args).await);
     }
     view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
@@ -141,7 +142,11 @@ pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()
         args.search(&tree, &starts, newer.first(), &spellings).await
     };
     let location = location.tuned(Config::for_metadata_only)?;
-    if args.delete { connection::change(location, work) } else { connection::read(location, work) }
+    if args.delete {
+        connection::change(location.removing(0..starts.len()), work)
+    } else {
+        connection::read(location, work)
+    }
 }
 
 pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {

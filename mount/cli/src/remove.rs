@@ -4,20 +4,19 @@ use super::connection;
 use super::failure::Usage;
 use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
-use crate::location::{Intent, Location, explain_missing};
+use crate::location::{Intent, Location};
 use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::job::{Change, Extra, Fate, Removal, Settings, Top};
-use kfs_engines::remote::{Advised, Pattern, RemoteError, Tree, VISITS_IN_FLIGHT};
+use kfs_engines::remote::{Pattern, RemoteError, Tree, VISITS_IN_FLIGHT};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::Filter;
 use kfs_engines::transfer::exclude::Root;
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
-use std::slice::from_ref;
 
 #[derive(clap::Args)]
 pub(super) struct RmArgs {
@@ -54,7 +53,7 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
         !filter.exclude.iter().any(|pattern| pattern.is_empty()),
         Usage("a pattern of --exclude is empty and would keep nothing; name what to keep, or omit the flag")
     );
-    let location = Location::of_files(&args.access, &args.paths, Intent::Change)?;
+    let location = Location::find(&args.access, &args.paths, Intent::Change)?.removing(0..args.paths.len());
     connection::change(location.tuned(Config::for_metadata_only)?, async |home, paths| {
         let terminal = &Terminal::new(!args.recursive);
         let (failures, has_removed) = (Failures::new(terminal), Cell::new(false));
@@ -104,16 +103,10 @@ pub(super) async fn suggest_glob(home: &Tree, path: &OsStr, command: &str) -> Re
     Ok(())
 }
 
-/// Even with -f, a missing path fails if the user means files that still exist.
+/// Even with -f, a missing path fails if it is a pattern that has matches.
 async fn check_missing(home: &Tree, args: &RmArgs, top: &OsString, missing: RemoteError) -> Result<Option<Top>> {
     suggest_glob(home, top, "rm").await?;
-    let error = explain_missing(missing.into(), from_ref(top));
-    let is_local = !error.is::<RemoteError>();
-    if is_local && Pattern::base_dir(top).is_some() {
-        return Err(if args.glob { error } else { Advised::wrap(error, "patterns expand only with --glob") });
-    }
-    let exists_locally = is_local && std::fs::symlink_metadata(top).is_ok();
-    if args.force && !exists_locally { Ok(None) } else { Err(error) }
+    if args.force { Ok(None) } else { Err(missing.into()) }
 }
 
 /// The roots are those of the command's path as a file and as a directory.

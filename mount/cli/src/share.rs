@@ -119,28 +119,31 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Share(args) => {
             let name =
                 args.name.as_ref().map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
-            let location = Location::find(&args.access, args.path.as_slice())?;
+            let location = match args.path.as_slice() {
+                [] => Location::for_account(&args.access, None)?,
+                path => Location::for_history(&args.access, path)?,
+            };
             connection::change(location, async |home, paths| share(home, paths, args, name).await)
         }
         Command::Unshare { access, path, member, yes, delete: _ } => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+            connection::change(Location::for_history(&access, &[path])?, async |home, paths| {
                 unshare(home, &paths[0], member, yes).await
             })
         }
         Command::Leave { access, path } => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+            connection::change(Location::for_history(&access, &[path])?, async |home, paths| {
                 let share = members::leave(home, &paths[0], &Terminal::default()).await?;
                 Ok(outln!("you are no longer a member of {}", path_of(&share))?)
             })
         }
         Command::Rekey { access, epoch, path } => {
-            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+            connection::change(Location::for_history(&access, &[path])?, async |home, paths| {
                 let (share, epoch) = members::rekey(home, &paths[0], epoch).await?;
                 Ok(outln!("the members of {} have the key of epoch {epoch}", path_of(&share))?)
             })
         }
         Command::Shares { access, json, fingerprint } => {
-            connection::read(Location::find(&access, &[])?, async |home, _| match fingerprint {
+            connection::read(Location::for_account(&access, None)?, async |home, _| match fingerprint {
                 true => Ok(outln!("{}", home.session.own_key().fingerprint())?),
                 false => list(home, json).await,
             })

@@ -12,7 +12,7 @@ use super::list;
 use super::read::{View, WithAt};
 use super::terminal::Terminal;
 use super::transfer::{default_target, download, locate_upload, refuse_same_file, upload};
-use crate::location::{Intent, Location, default_path, from_root};
+use crate::location::{Intent, Location, as_url, default_path, from_root};
 use anyhow::{Context, Result, bail, ensure};
 use input::Input;
 use kfs_base::escape::shown;
@@ -39,7 +39,7 @@ pub(super) struct ShellArgs {
 }
 
 pub(super) fn run(args: &ShellArgs) -> Result<()> {
-    let location = Location::of_files(&args.access, &[], Intent::Read)?;
+    let location = Location::resolve(&args.access, &[], Intent::Read)?;
     let config = &location.config()?.clone();
     connection::upload(location, async |remote, uploaders, _| {
         Shell { remote, uploaders, access: &args.access, config, dir: WorkingDir::default() }.run().await
@@ -96,7 +96,7 @@ impl Shell<'_> {
             Command::Put(args) => self.put(&args).await,
             Command::Ls(WithAt { args: LsArgs { format, paths }, view }) => {
                 let paths = self.resolve(&if paths.is_empty() { vec![self.here()] } else { paths });
-                let location = Location::of_files(self.access, &paths, Intent::Read)?;
+                let location = Location::resolve(self.access, &paths, Intent::Read)?;
                 let (tree, paths) = self.find(&location, &view).await?;
                 list::ls(&tree, &paths, format, &location.spellings()).await
             }
@@ -104,7 +104,7 @@ impl Shell<'_> {
                 let (typed, to) = flags.copy.split(&paths, Some("."))?;
                 refuse_standard_input("get", flags.copy.inputs())?;
                 let to = &expand_home(to);
-                let location = Location::of_files(self.access, &self.resolve(typed), flags.download_intent())?;
+                let location = Location::resolve(self.access, &self.resolve(typed), flags.download_intent())?;
                 view.check_download(&location, &flags, to)?;
                 let (tree, sources) = self.find(&location, &view).await?;
                 download(&tree, &flags, &sources, to, Some(self.config)).await
@@ -139,7 +139,7 @@ impl Shell<'_> {
     }
 
     fn here(&self) -> OsString {
-        if self.dir.is_set() { self.dir.path().into() } else { default_path(self.access) }
+        if self.dir.is_set() { as_url(self.dir.path().as_os_str()) } else { default_path(self.access) }
     }
 
     fn resolve(&self, paths: &[OsString]) -> Vec<OsString> {
@@ -152,8 +152,7 @@ impl Shell<'_> {
             PlainCommand::Upload { file, name } => {
                 let file = Path::new(&file);
                 let is_same = file.ends_with(&name);
-                let name =
-                    self.checked_copy(&name, if is_same { Intent::Create } else { Intent::Change }, file).await?;
+                let name = self.checked_copy(&name, if is_same { Intent::Create } else { Intent::Write }, file).await?;
                 ensure!(file.exists(), "UPLOAD: there is no local file {}", shown(file));
                 transfer::put_one(remote, uploaders, file, &name, &Terminal::new(true)).await?;
                 outln!("uploaded {} as {}", file.display(), name.display())?;
@@ -175,7 +174,10 @@ impl Shell<'_> {
             }
             PlainCommand::Delete { name } => {
                 ensure!(!ends_with_dots(&name), "DELETE: `.` and `..` cannot be removed; give the name");
-                let name = self.checked(&name, Intent::Change).await?;
+                let location =
+                    Location::resolve(self.access, &[self.dir.resolve(&name)], Intent::Change)?.removing(0..1);
+                location.check(self.remote).await?;
+                let name = location.paths()[0].clone();
                 let remote = explain_error("DELETE", remote.enter_parent(&name).await)?;
                 explain_error("DELETE", remote.resolve(&name).await)?;
                 remote.remove(&name, false).await?;
@@ -191,18 +193,20 @@ impl Shell<'_> {
 
     /// The remote path for an argument, unless it is ambiguous.
     async fn checked(&self, path: &OsStr, intent: Intent) -> Result<OsString> {
-        let location = Location::of_files(self.access, &[self.dir.resolve(path)], intent)?;
+        Ok(self.locate(path, intent).await?.paths()[0].clone())
+    }
+
+    async fn locate(&self, path: &OsStr, intent: Intent) -> Result<Location> {
+        let location = Location::resolve(self.access, &[self.dir.resolve(path)], intent)?;
         location.check(self.remote).await?;
-        Ok(location.paths()[0].clone())
+        Ok(location)
     }
 
     /// [`Shell::checked`] for the remote side of a transfer with the file `local`.
     async fn checked_copy(&self, path: &OsStr, intent: Intent, local: &Path) -> Result<OsString> {
-        let remote = self.checked(path, intent).await?;
-        if remote != self.dir.resolve(path) {
-            refuse_same_file(local, path.as_ref(), remote.as_ref())?;
-        }
-        Ok(remote)
+        let location = self.locate(path, intent).await?;
+        location.translated().try_for_each(|(given, remote)| refuse_same_file(local, given, remote))?;
+        Ok(location.paths()[0].clone())
     }
 }
 

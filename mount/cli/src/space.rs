@@ -9,12 +9,13 @@ use futures_util::{StreamExt, stream};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use kfs_base::{errln, outln};
+use kfs_client::Account;
 use kfs_client::connect::Access;
 use kfs_client::reply::Statfs;
-use kfs_engines::remote::place::{is_visible, path_of, share_path};
-use kfs_engines::remote::{Breakdown, Tree, Usage, join};
+use kfs_engines::remote::place::{is_own, is_visible, path_of, share_path};
+use kfs_engines::remote::{Breakdown, Tree, Usage, join, strip_scheme};
 use kfs_engines::report::{Failures, Reporter, Work};
-use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, Role, ShareInfo, View};
+use proto::message::{HistoryRequest, HistoryUsage, Op, Resource, View};
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
 use std::pin::pin;
@@ -63,7 +64,8 @@ pub(super) struct DfArgs {
 pub(super) async fn du(tree: &Tree, paths: &[OsString], args: &DuArgs, spellings: &Spellings) -> Result<()> {
     let typed = Vec::from_iter(paths.iter().map(|path| spellings.of(path)));
     // The released JSON of a single total has no path.
-    let has_path_key = args.max_depth.is_some() || paths.len() > 1 || !args.paths.is_empty() && typed != args.paths;
+    let is_expanded = args.paths.first().is_some_and(|given| strip_scheme(given).unwrap_or(given) != typed[0]);
+    let has_path_key = args.max_depth.is_some() || paths.len() > 1 || is_expanded;
     let terminal = Terminal::default();
     let failures = Failures::new(&terminal);
     let progress = terminal.progress(Work::Entries("listing"));
@@ -95,12 +97,16 @@ fn print_usage(top: &OsStr, (subdirs, total): Breakdown, has_path_key: bool, arg
 }
 
 pub(super) fn df(args: &DfArgs) -> Result<()> {
-    connection::read(Location::find_or_default(&args.access, args.path.clone())?, async |home, _| {
-        let (space, mut shares) = (Space::read(home).await?, home.session.shares().await?);
+    connection::read(Location::for_account(&args.access, args.path.clone())?, async |home, _| {
+        let (space, shares) = tokio::join!(Space::read(home), home.session.account(Account::shares_with_usage));
+        let space = space?;
+        let mut shares = shares?;
         shares.retain(is_visible);
         shares.sort_by_key(share_path);
         let history = &space.history;
-        let history_bytes = history.status.unwrap_or_default().owner_bytes.max(history.bytes);
+        let owned = || shares.iter().filter(|share| is_own(share)).filter_map(|share| share.usage.as_deref());
+        let history_bytes = history.bytes + owned().map(|usage| usage.history_bytes).sum::<u64>();
+        let snapshot_bytes = history.pinned_bytes + owned().map(|usage| usage.pinned_bytes).sum::<u64>();
         if !args.json {
             let cause = match home.session.client().quota().is_limited(Resource::Bytes) {
                 false => "the server's disk; you have no quota",
@@ -111,20 +117,20 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
             outln!("used:      {}, including the shares that you own", BinaryBytes(space.used_bytes))?;
             outln!("available: {}", BinaryBytes(space.available_bytes()))?;
             outln!("history:   {}{}, outside the quota", BinaryBytes(history_bytes), limit.unwrap_or_default())?;
-            outln!("snapshots: another {}", BinaryBytes(history.pinned_bytes))?;
+            outln!("snapshots: another {}", BinaryBytes(snapshot_bytes))?;
         }
         if !args.json && !shares.is_empty() {
             outln!("\n{:>11} {:>11} {:>11}  SHARE", "USED", "AVAILABLE", "HISTORY")?;
         }
         let mut objects = Vec::new();
         for share in &shares {
-            let (used, available, history) = match measure_share(home, share).await {
-                Ok((used, space)) => (used, space.available_bytes(), space.history.bytes),
-                Err(error) => {
-                    errln!("kfs: cannot measure {}: {error:#}", path_of(share));
-                    continue;
-                }
+            let Some(usage) = &share.usage else {
+                errln!("kfs: cannot measure {}: {}", path_of(share), kfs_client::suspension(share).unwrap_or_default());
+                continue;
             };
+            let used = is_own(share).then_some(usage.used_bytes);
+            let available = usage.free.bytes;
+            let history = usage.history_bytes;
             objects.push(json!({
                 "path": String::from_utf8_lossy(&share_path(share)), "owner": share.current_owner(),
                 "used_bytes": used, "available_bytes": available, "history_bytes": history,
@@ -140,7 +146,7 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
             let object = json!({
                 "limit_bytes": space.limit_bytes, "used_bytes": space.used_bytes,
                 "available_bytes": space.available_bytes(), "history_bytes": history_bytes,
-                "history_limit_bytes": history.limit_bytes, "snapshot_bytes": history.pinned_bytes, "shares": objects,
+                "history_limit_bytes": history.limit_bytes, "snapshot_bytes": snapshot_bytes, "shares": objects,
             });
             outln!("{object}")?;
         }
@@ -149,20 +155,7 @@ pub(super) fn df(args: &DfArgs) -> Result<()> {
     })
 }
 
-/// The bytes that a share takes of this user's quota, if they own it, and its owner's space.
-async fn measure_share(home: &Tree, share: &ShareInfo) -> Result<(Option<u64>, Space)> {
-    let tree = home.in_share(share.namespace, 0).await?;
-    let space = Space::read(&tree).await?;
-    if share.role != Some(Role::Owner) {
-        return Ok((None, space));
-    }
-    // The server reports only the owner's total.
-    let top = tree.resolve(OsStr::new("/")).await?;
-    let usage = Usage::measure(&tree, &top, &Terminal::default().progress(Work::Entries("listing"))).await?;
-    Ok((Some(usage.bytes()), space))
-}
-
-/// The quota of a namespace's owner, and the namespace's history.
+/// The user's quota, and the history of the home.
 struct Space {
     limit_bytes: u64,
     used_bytes: u64,

@@ -148,5 +148,11 @@ fn show(connection: &mut Connection, args: &StatusArgs) -> anyhow::Result<String
     }
     let status = MountStatus::deserialize(status).context("cannot read the mount's status; pass --json to see it")?;
     let title = format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid);
-    Ok(mount::Summary { title, status, place, is_served: hello.is_served, replaced }.text(args.verbose))
+    let is_served = hello.is_served;
+    let mut share_space = Vec::new();
+    // A mount of another release cannot tell.
+    if hello.is_this_release() && place.is_some() && status.client.offline_ms.is_none() {
+        share_space = connection.share_space().ok().and_then(|space| Vec::deserialize(space).ok()).unwrap_or_default();
+    }
+    Ok(mount::Summary { title, status, share_space, place, is_served, replaced }.text(args.verbose))
 }

@@ -5,7 +5,7 @@ pub(super) mod folders;
 mod turn;
 
 use super::terminal::Terminal;
-use crate::location::{Intent, Location};
+use crate::location::{Intent, Location, as_url};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
@@ -157,7 +157,10 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         kfs_base::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
-    let location = Location::of_files(&args.access, args.init.as_slice(), Intent::Select)?;
+    // In `sync NAME --init NAME`, the remote directory cannot mean the folder itself.
+    let is_named_alike = |remote: &OsString| *remote == args.dir && args.dir.file_name().is_some();
+    let remote = args.init.as_ref().map(|remote| if is_named_alike(remote) { as_url(remote) } else { remote.clone() });
+    let location = Location::resolve(&args.access, remote.as_slice(), Intent::Select)?;
     let init = location.paths().first().cloned();
     let mut pairing = Pairing::update(stored, init.as_deref(), &args.access).with_context(|| {
         format!("{} is not a synced folder; mount its disk, or pair it with --init REMOTE", shown(&dir))

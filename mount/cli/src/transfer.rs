@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::Access;
 use kfs_config::Config;
-use kfs_engines::remote::{Remote, Tree, means_directory};
+use kfs_engines::remote::{Remote, Tree, means_directory, strip_scheme};
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Uploaders, is_standard_input};
@@ -76,6 +76,7 @@ impl GetArgs {
     pub fn split(&self) -> Result<(&[OsString], &OsStr)> {
         let (sources, to) = self.flags.copy.split(&self.paths, Some("."))?;
         ensure!(self.paths.len() > 1 || to != "." || Path::new(&sources[0]) != Path::new("."), ONE_PATH);
+        ensure!(strip_scheme(to).is_none(), Usage("the target of `kfs get` is local; use `kfs cp` for a remote copy"));
         Ok((sources, to))
     }
 }
@@ -84,13 +85,14 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     // If a local glob matches nothing, the target is the only path.
     let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then(default_target);
     let (sources, to) = args.flags.copy.split(&args.paths, default)?;
-    let location = locate_upload(&args.access, &args.flags, sources, to)?;
+    let location = locate_upload(&args.access, &args.flags, sources, to)?.with_any_login()?;
     let location = location.tuned(|config| config.for_upload(args.flags.certain_upload_bytes(sources)))?;
     let config = location.usable_config()?;
-    let may_mistake = location.intent() == Intent::Change && args.flags.copy.target() == TargetMode::Auto;
+    let may_mistake = location.intent() == Intent::Write && args.flags.copy.target() == TargetMode::Auto;
+    let may_be_match = location.may_be_beside(sources[0].as_ref());
     connection::upload(location, async |home, uploaders, remote| {
         if may_mistake && !args.flags.copy.dry_run {
-            confirm_target(home, sources, (to, &remote[0]), args.flags.copy.yes).await?;
+            confirm_target(home, sources, (to, &remote[0]), may_be_match, args.flags.copy.yes).await?;
         }
         upload(home, uploaders, &args.flags, sources, &remote[0], Some(args), config.as_ref()).await
     })
@@ -104,8 +106,12 @@ pub(super) fn default_target() -> &'static str {
 pub(super) fn locate_upload(access: &Access, flags: &Flags, sources: &[OsString], to: &OsStr) -> Result<Location> {
     // In `put NAME NAME`, the target cannot mean the local file.
     let is_source = sources.iter().any(|source| is_same_path(source.as_ref(), to.as_ref()));
-    let location = Location::of_files(access, &[to.into()], if is_source { Intent::Create } else { Intent::Change })?;
-    if let Some((to, remote)) = location.moved().next() {
+    let location = match is_source {
+        true => Location::resolve(access, &[to.into()], Intent::Create)?.mirroring_home(),
+        false => Location::resolve(access, &[to.into()], Intent::Write)?,
+    };
+    let location = if flags.copy.mirrors_onto_target() { location.removing(0..1) } else { location };
+    if let Some((to, remote)) = location.translated().next() {
         sources.iter().try_for_each(|source| flags.refuse_same_file(source.as_ref(), to, remote))?;
     }
     Ok(location)
@@ -115,7 +121,7 @@ pub(super) fn locate_upload(access: &Access, flags: &Flags, sources: &[OsString]
 pub(super) fn refuse_same_file(source: &Path, to: &Path, remote: &Path) -> Result<()> {
     ensure!(
         source == Path::new(STANDARD) || !is_same_path(source, to),
-        "{} would be copied onto itself, because the remote path means {} here; start the remote path with /",
+        "{} would be copied onto itself, because the remote path means {} here; start a remote path with kfs:///",
         quoted(source),
         quoted(from_root(remote))
     );
@@ -163,7 +169,7 @@ pub(super) async fn download(
 
 impl Flags {
     pub fn download_intent(&self) -> Intent {
-        if self.copy.delete { Intent::Mirror } else { Intent::Read }
+        if self.copy.delete { Intent::Select } else { Intent::Read }
     }
 
     /// [`refuse_same_file`] for a target that may be a directory.
@@ -201,7 +207,7 @@ impl Flags {
 /// Whether the path starts like scp's `HOST:` or `USER@HOST:`.
 pub(super) fn looks_like_address(path: &OsStr) -> bool {
     let is_address = |head: &str| head.ends_with(':') || head.split_once('@').is_some_and(|(_, at)| at.contains(':'));
-    path.to_string_lossy().split('/').next().is_some_and(is_address)
+    strip_scheme(path).is_none() && path.to_string_lossy().split('/').next().is_some_and(is_address)
 }
 
 /// Needs consent if the target looks like scp's address, or like the last match of a local glob. `to` is as typed.
@@ -209,6 +215,7 @@ async fn confirm_target(
     home: &Tree,
     sources: &[OsString],
     (to, remote): (&OsStr, &OsStr),
+    may_be_match: bool,
     has_yes: bool,
 ) -> Result<()> {
     let local = Path::new(to);
@@ -222,7 +229,7 @@ async fn confirm_target(
         _ if looks_like_address(to) => {
             ("looks like an address", "choose the server with `kfs login`, and give only a path as the target")
         }
-        [source] if is_like(source.as_ref()) && local.symlink_metadata().is_ok() => {
+        [source] if may_be_match && is_like(source.as_ref()) && local.symlink_metadata().is_ok() => {
             ("also exists locally", "to upload both, add a target directory such as /")
         }
         _ => return Ok(()),

@@ -109,6 +109,10 @@ impl CopyFlags {
         self.recursive || self.files_from.is_some()
     }
 
+    pub fn mirrors_onto_target(&self) -> bool {
+        self.delete && self.target() != TargetMode::Inside
+    }
+
     pub fn target(&self) -> TargetMode {
         match self.target_directory {
             _ if self.no_target_directory || self.files_from.is_some() => TargetMode::Exact,

@@ -13,7 +13,7 @@ use kfs_config::Config;
 use kfs_engines::history::author;
 use kfs_engines::history::when::local_time;
 use kfs_engines::remote::Remote;
-use kfs_engines::watch::{Select, Watch, WatchError};
+use kfs_engines::watch::{Folders, Select, Watch, WatchError};
 use proto::message::{Change, ChangeKind, FeedCursor};
 use serde_json::json;
 use std::ffi::OsString;
@@ -35,6 +35,9 @@ pub(super) struct WatchArgs {
     /// Publish all existing files whenever there is no usable cursor, as at the first start.
     #[arg(long, requires_all = ["publish", "path"])]
     rescan: bool,
+    /// Also publish the files in your shared folders below the path.
+    #[arg(long, requires = "publish")]
+    with_shares: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -49,7 +52,7 @@ pub(super) struct WatchArgs {
 pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
     // A misread path would publish the names in another directory.
     let intent = if args.publish.is_some() { Intent::Select } else { Intent::Read };
-    let location = Location::of_files(&args.access, from_ref(&args.path), intent)?.tuned(Config::for_metadata_only)?;
+    let location = Location::find(&args.access, from_ref(&args.path), intent)?.tuned(Config::for_metadata_only)?;
     args.path.clone_from(&location.paths()[0]);
     match &args.publish {
         Some(topic) => publish::run(&args, &location, topic),
@@ -60,11 +63,6 @@ pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
 async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
     let mut watch = open(home, args, args.since).await?;
     errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
-    let is_above_folders = home.enter(&args.path).await?.root == home.root
-        && home.own_shares().await?.iter().any(|share| share.folder.link().is_some());
-    if is_above_folders {
-        errln!("kfs: any shared folder below {} needs its own watch", shown(&args.path));
-    }
     loop {
         match watch.next().await {
             Ok(change) => outln!("{}", format(&change, args))?,
@@ -79,9 +77,9 @@ async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
 
 async fn open(home: &Remote, args: &WatchArgs, since: Option<FeedCursor>) -> anyhow::Result<Watch> {
     let select = if args.closed { Select::Finished } else { Select::All };
-    let mut watch = Watch::open(&home.enter(&args.path).await?, &args.path, since, select).await.map_err(flatten)?;
-    watch.stop_at_shares(home).await.map_err(flatten)?;
-    Ok(watch)
+    // Brokers see the names, which the owner may not expect of files that members write.
+    let folders = if args.publish.is_none() || args.with_shares { Folders::Included } else { Folders::Omitted };
+    Watch::open(home, &args.path, since, select, folders).await.map_err(flatten)
 }
 
 /// Unwraps a `RemoteError`, so that the caller can recognise it and add advice.

@@ -11,8 +11,10 @@ mod flush;
 mod losses;
 mod metrics;
 mod read_ahead;
+mod share_space;
 mod status;
 
+pub use share_space::ShareSpace;
 pub use status::MountStatus;
 
 pub use metrics::MountMetrics;
@@ -28,7 +30,7 @@ use kfs_fs::disk_cache::DiskCache;
 use kfs_fs::{Fs, Unsent};
 use kfs_routing::Volumes;
 use kfs_sys::attach;
-use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
+use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing, Measuring};
 use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
 use kfs_sys::detach::{DetachError, DetachMode, Detached, detach};
 use kfs_sys::mountinfo::{MountIdentity, PROBE_TIMEOUT, ProbeResult, probe};
@@ -495,6 +497,11 @@ impl Controlled for Control {
     fn account_status(&self) -> serde_json::Value {
         let counted = |all: Conflicts| Conflicts { listed: Vec::new(), unlisted: all.listed.len() + all.unlisted };
         self.status_with(&[], conflicts(&self.volumes).map(counted))
+    }
+
+    fn share_space(&self) -> Measuring {
+        let volumes = self.volumes.clone();
+        Box::pin(async move { json!(share_space::measure(volumes).await) })
     }
 
     fn user(&self) -> Option<MountUser> {

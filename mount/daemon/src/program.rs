@@ -29,6 +29,7 @@ use kfs_sys::attach;
 use kfs_sys::automount;
 use kfs_sys::control::waiting::{Note, WaitingMount};
 use kfs_sys::daemon::{Readiness, Side, daemonize};
+use kfs_sys::dir_list::DirList;
 use kfs_sys::helper::{self, Helper, MountCall};
 use kfs_sys::mountinfo::MountIdentity;
 use kfs_sys::options::{MountOptions, Source, advice};
@@ -39,9 +40,10 @@ use kfs_sys::umount;
 use proto::log::LogError;
 use proto::message::MarkId;
 use replace::OldMount;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -71,7 +73,7 @@ pub struct Args {
     /// Mount options, separated by commas.
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<OsString>,
-    /// [USER@]HOST:PORT[,HOST:PORT][/PATH]; not needed after `kfs login`, or with `-o remount`.
+    /// [USER@]HOST:PORT[,HOST:PORT][/PATH]. After `kfs login`, /PATH is enough, and the default is /.
     source: OsString,
     /// The directory to mount on.
     dir: Option<PathBuf>,
@@ -154,6 +156,10 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
             let (source, dir) = (quoted(dir), quoted(&args.source));
             return report_exit("kfs-mount", Err(format!("the source comes before the directory: {source} {dir}")), 1);
         }
+        Some(dir) if remote_path(&args.source).as_bytes().starts_with(b"/") => match saved_source(&options) {
+            Ok(login) => login.map(|login| ([&login, remote_path(&args.source)].into_iter().collect(), dir)),
+            Err(error) => return report_exit("kfs-mount", Err(error), 1),
+        },
         Some(dir) => Some((args.source, dir)),
         None if old.is_some() => old.as_ref().map(|old| (old.entry.source.clone(), args.source.into())),
         None if Source::parse(&args.source).is_ok() => None,
@@ -171,6 +177,10 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         MountRequest { name: "kfs-mount", source, dir, options, foreground, verbose: false, old, failure_code: 1 },
         Launcher::Direct,
     )
+}
+
+fn remote_path(source: &OsStr) -> &OsStr {
+    kfs_engines::remote::strip_scheme(source).unwrap_or(source)
 }
 
 /// Replaces clap's tip for an unknown flag, which is to pass it as the source.
@@ -545,6 +555,9 @@ fn serve(
                 }
             }
             let mounted = Mounted::start(services, source, dir, &options, umount_timeout, &mut supervisor)?;
+            if let Some(state) = &prepared.journals {
+                DirList::mountpoints(state).add(dir);
+            }
             tokio::spawn(replay_periodically(client, prepared.recovery_login()));
             Ok((mounted, signals))
         };

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use futures_util::Stream;
 use kfs_base::escape::shown;
 use proto::Name;
-use proto::message::FileKind;
+use proto::message::{Attr, FileKind};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -49,8 +49,7 @@ pub async fn pairs(home: &Tree, sources: &[OsString], to: &OsStr) -> Result<Vec<
 
 /// Yields each pair's result, as [`in_order`] does. No entry replaces one that an earlier pair has moved.
 pub fn run<'a>(home: &'a Tree, pairs: &'a [Pair], reporter: &'a dyn Reporter) -> impl Stream<Item = Result<()>> {
-    let crossings = Semaphore::new(CROSSINGS_IN_FLIGHT as usize);
-    let mover = Rc::new(Mover { home, reporter, moved: RefCell::default(), crossings });
+    let mover = Rc::new(Mover { home, reporter, moved: RefCell::default(), crossings: Crossings::default() });
     let job = move |index: usize| {
         let mover = Rc::clone(&mover);
         async move { mover.move_one(&pairs[index]).await }
@@ -63,7 +62,7 @@ struct Mover<'a> {
     reporter: &'a dyn Reporter,
     /// The paths that the moved entries have now.
     moved: RefCell<BTreeSet<Vec<Name>>>,
-    crossings: Semaphore,
+    crossings: Crossings,
 }
 
 impl Mover<'_> {
@@ -73,10 +72,11 @@ impl Mover<'_> {
         let is_free = !self.moved.borrow().contains(&new_names);
         ensure!(is_free, "skipped {}: it would replace an earlier source of that name", shown(from));
         let planned = self.home.plan_move(from, to).await?;
-        let attr = &planned.source.listed.attr;
-        let is_small = attr.kind != FileKind::Dir && attr.size <= SMALL_FILE_BYTES && attr.nlink == 1;
+        let attr = planned.source.listed.attr.clone();
         match planned.rename(to).await {
-            Err(RemoteError::CrossShare { .. }) => Box::pin(self.cross(from, to, is_small)).await?,
+            Err(RemoteError::CrossShare { .. }) => {
+                Box::pin(self.crossings.run(self.home, (from, &attr), to, self.reporter)).await?
+            }
             renamed => renamed?,
         }
         let mut moved = self.moved.borrow_mut();
@@ -84,12 +84,31 @@ impl Mover<'_> {
         moved.insert(new_names);
         Ok(())
     }
+}
 
-    async fn cross(&self, from: &OsStr, to: &OsStr, is_small: bool) -> Result<()> {
-        let _permits = self.crossings.acquire_many(if is_small { 1 } else { CROSSINGS_IN_FLIGHT }).await?;
-        let target = Target { live: self.home, leftovers: &Leftovers::default(), reporter: self.reporter };
+/// Bounds the moves that cross a share's boundary at once.
+pub struct Crossings(Semaphore);
+
+impl Default for Crossings {
+    fn default() -> Crossings {
+        Crossings(Semaphore::new(CROSSINGS_IN_FLIGHT as usize))
+    }
+}
+
+impl Crossings {
+    /// Copies an entry to exactly `to`, and then deletes it.
+    pub async fn run(
+        &self,
+        home: &Tree,
+        (from, attr): (&OsStr, &Attr),
+        to: &OsStr,
+        reporter: &dyn Reporter,
+    ) -> Result<()> {
+        let is_small = attr.kind != FileKind::Dir && attr.size <= SMALL_FILE_BYTES && attr.nlink == 1;
+        let _permits = self.0.acquire_many(if is_small { 1 } else { CROSSINGS_IN_FLIGHT }).await?;
+        let target = Target { live: home, leftovers: &Leftovers::default(), reporter };
         let moved = move_across(target, from, to).await;
-        target.leftovers.remove(self.reporter).await;
+        target.leftovers.remove(reporter).await;
         moved
     }
 }

@@ -16,7 +16,9 @@ pub mod session;
 mod transient;
 mod tree;
 mod usage;
+mod virtual_dirs;
 mod walk;
+mod wildcard;
 
 pub use edit::{Destination, Move, new_inode, umask};
 pub use entry::{Child, Entry, MAX_LINKS};
@@ -24,8 +26,8 @@ pub use error::{Advised, RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
 pub use path::{
-    MAX_PATH_BYTES, MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, check_length, child, is_generated, is_moved,
-    is_temporary, join, means_directory, moved_name, names, path_of,
+    MAX_PATH_BYTES, MOVED_PREFIX, RESTORE_PREFIX, SCHEME, TEMPORARY_PREFIX, check_length, child, is_generated,
+    is_moved, is_temporary, join, means_directory, moved_name, names, path_of, strip_scheme,
 };
 pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
 pub(crate) use remove::refuse_dot;
@@ -33,7 +35,9 @@ pub use transient::{is_short_lived, is_transient};
 pub(crate) use tree::{ExtentPage, Fetch, MOVE_XATTR_PREFIX, disarmed};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
 pub use usage::{Breakdown, Usage};
+pub use virtual_dirs::{VIRTUAL_INO, virtual_attr};
 pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};
+pub use wildcard::{Syntax, Wildcard};
 
 use kfs_client::{Client, Start};
 use session::Session;

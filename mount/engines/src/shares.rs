@@ -1,5 +1,6 @@
 //! Creates shares and manages their members.
 
+mod each;
 mod fill;
 pub mod folder;
 mod inventory;
@@ -12,4 +13,5 @@ mod space;
 mod writers;
 
 pub use crate::remote::place::is_own;
+pub use each::in_each;
 pub use resets::Resets;

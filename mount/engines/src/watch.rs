@@ -2,23 +2,25 @@
 //!
 //! A watch that resumes at the cursor of a change misses nothing after that change. It may repeat some.
 
+mod feed;
 mod finished;
 mod link;
 mod moved;
 mod saved;
 
+pub use feed::{Feed, Page};
 pub use finished::{Arrival, arrivals, is_hidden, is_unclosed};
 pub use moved::MovedTree;
 pub use saved::SavedCursor;
 
 use crate::remote::session::{Cause, SessionError};
-use crate::remote::{PAGE_INTERVAL, Remote, RemoteError, Tree, hide_paths, is_moved};
+use crate::remote::{Entry, Remote, RemoteError, Tree, hide_paths, is_moved};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kfs_base::escape::printable;
-use kfs_client::{CallError, Client};
+use kfs_client::CallError;
 use link::ShareLink;
-use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
+use proto::message::{Change, ChangeKind, FeedCursor, FileKind, Refusal};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -30,6 +32,13 @@ pub enum Select {
     Finished,
 }
 
+/// Whether a watch in a home reports the changes in its shared folders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Folders {
+    Included,
+    Omitted,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
     #[error("the cursor {0} has expired")]
@@ -38,7 +47,7 @@ pub enum WatchError {
     Diverged(FeedCursor),
     #[error("{0} has moved into a share, which has its own cursors")]
     BecameShare(String),
-    #[error("the shared folder {0} was moved or removed")]
+    #[error("the shared folder {0} was moved, removed or given away")]
     ShareMoved(String),
     #[error(transparent)]
     Remote(#[from] RemoteError),
@@ -66,41 +75,51 @@ pub struct Watch {
     /// The rest of the last page.
     pending: VecDeque<Pending>,
     cursor: FeedCursor,
-    stops_at_share: bool,
     link: Option<ShareLink>,
-}
-
-/// Reads a feed page by page. A session can wait for only one page at a time.
-pub struct Feed {
-    pub client: Client,
-    pub path: Bytes,
-    pub after: FeedCursor,
-    select: Select,
-    is_at_head: bool,
-}
-
-pub struct Page {
-    pub changes: Vec<Change>,
-    next: FeedCursor,
-    is_head: bool,
+    /// A directory was walked since the watch last reached the head of the feed.
+    has_walked: bool,
 }
 
 enum Pending {
     Change(Change),
-    Tree { change: Change, walk: Box<MovedTree>, files: VecDeque<Bytes> },
+    /// The walk of a directory that has arrived, in the namespace of `tree`.
+    Tree {
+        change: Change,
+        tree: Box<Tree>,
+        walk: Box<MovedTree>,
+        files: VecDeque<Bytes>,
+    },
+    /// A shared folder that such a walk has found.
+    Folder {
+        change: Change,
+        path: Bytes,
+    },
     BecameShare,
+    FolderEnded(Bytes),
 }
 
 impl Watch {
-    /// Starts watching `path`, which is in the namespace of `remote`. With [`Select::Finished`], reads through `remote`
-    /// stop recalling delegations.
+    /// Starts watching `path`. Nothing else may then wait on the feed of `home`. With [`Select::Finished`], reads
+    /// through `home` stop recalling delegations.
     pub async fn open(
-        remote: &Remote,
+        home: &Remote,
         path: &OsStr,
         since: Option<FeedCursor>,
         select: Select,
+        folders: Folders,
     ) -> Result<Watch, WatchError> {
-        let mut feed = Feed::open(remote.client.clone(), remote.feed_path(path)?, select).await?;
+        // The listing registers the folders that the server does not know yet.
+        let list = async { home.own_shares().await.map_err(RemoteError::call(path)) };
+        let (mut remote, _) = tokio::try_join!(home.enter(path), list)?;
+        if folders == Folders::Included
+            && remote.root != home.root
+            && let Some(cursor) = since
+            && began_in_home(home, &remote, path, cursor).await?
+        {
+            remote = home.clone();
+        }
+        let folders = if remote.root == home.root { folders } else { Folders::Omitted };
+        let mut feed = Feed::open_with(remote.client.clone(), remote.feed_path(path)?, select, folders).await?;
         match since {
             Some(cursor) => feed.after = cursor,
             None => _ = remote.resolve(path).await?,
@@ -108,15 +127,18 @@ impl Watch {
         if select == Select::Finished {
             remote.client.requests().skip_recalls();
         }
-        let (tree, root) = (Tree::clone(remote), remote.root_path(path)?.into_vec());
-        Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false, link: None })
-    }
-
-    /// Makes the watch fail when its path enters or leaves a share. Nothing else may then wait on the feed of `home`.
-    pub async fn stop_at_shares(&mut self, home: &Remote) -> Result<(), WatchError> {
-        self.stops_at_share = true;
-        self.link = ShareLink::follow(home, OsStr::from_bytes(&self.root)).await?;
-        Ok(())
+        let root = remote.root_path(path)?;
+        let link = ShareLink::follow(home, &root).await?;
+        let tree = Tree::clone(&remote);
+        Ok(Watch {
+            cursor: feed.after,
+            feed,
+            tree,
+            root: root.into_vec(),
+            pending: VecDeque::new(),
+            link,
+            has_walked: false,
+        })
     }
 
     /// Fails at once if the feed does not have the cursor.
@@ -137,8 +159,8 @@ impl Watch {
 
     /// The size of the file that is now at a returned change's path. The feed does not record sizes.
     pub async fn size(&self, change: &Change) -> Result<Option<u64>, WatchError> {
-        let found = self.tree.find(OsStr::from_bytes(&change.path)).await?;
-        Ok(found.filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size))
+        let found = self.find(&change.path).await?;
+        Ok(found.filter(|entry| entry.attr.kind == FileKind::File).map(|entry| entry.attr.size))
     }
 
     /// The place to resume from, once the changes returned so far are processed.
@@ -181,14 +203,29 @@ impl Watch {
                 Some(Pending::BecameShare) => {
                     return Err(WatchError::BecameShare(printable(&join(&self.root, &self.feed.path))));
                 }
+                Some(Pending::FolderEnded(path)) => {
+                    return Err(WatchError::ShareMoved(printable(&join(&self.root, path))));
+                }
+                Some(Pending::Folder { change, path }) => {
+                    let change = change.clone();
+                    let path = path.clone();
+                    let walk = self.arrive(&change, Arrival::Tree, path).await?;
+                    self.pending.pop_front();
+                    walk.into_iter().for_each(|walk| self.pending.push_front(walk));
+                }
                 Some(Pending::Change(change)) => {
                     let change = change.clone();
                     self.pending.pop_front();
                     break change;
                 }
                 // Reading one file ahead tells whether this one is the last.
-                Some(Pending::Tree { walk, files, .. }) if files.len() < 2 && !walk.is_done() => {
-                    files.extend(walk.next_files(&self.tree, |_| true).await?);
+                Some(Pending::Tree { change, tree, walk, files }) if files.len() < 2 && !walk.is_done() => {
+                    self.has_walked = true;
+                    files.extend(walk.next_files(tree, |_| true).await?);
+                    let change = change.clone();
+                    for path in walk.take_folders() {
+                        self.pending.insert(1, Pending::Folder { change: change.clone(), path });
+                    }
                 }
                 Some(Pending::Tree { change, files, .. }) => {
                     let file = files.pop_front().map(|path| derive(change, ChangeKind::Close, path));
@@ -232,87 +269,102 @@ impl Watch {
         let jobs = Vec::from_iter(page.changes.iter().map(|change| self.select(change)));
         let pending = try_join_all(jobs).await?;
         self.pending = pending.into_iter().flatten().collect();
+        self.has_walked &= !page.is_head;
         self.feed.advance(&page);
         Ok(())
     }
 
     async fn select(&self, change: &Change) -> Result<Vec<Pending>, WatchError> {
-        let (client, watched) = (&self.feed.client, &self.feed.path);
+        let watched = &self.feed.path;
         let is_above = |path: &[u8]| Change::relative(path, watched).is_some();
         let is_new_share =
             change.kind == ChangeKind::Exchange && change.from.as_ref().is_some_and(|from| is_moved(split(from).1));
-        if self.feed.select == Select::All && !(self.stops_at_share && is_new_share && is_above(&change.path)) {
-            return Ok(Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change)));
-        }
+        let is_folder_end = (change.kind, change.file_kind) == (ChangeKind::Rescan, FileKind::Symlink);
         let rescan = |path: &Bytes| Pending::Change(derive(change, ChangeKind::Rescan, path.clone()));
-        if change.kind == ChangeKind::Rescan {
-            return Ok(vec![rescan(watched)]);
-        }
-        if is_new_share {
-            return Ok(vec![if is_above(&change.path) { Pending::BecameShare } else { rescan(&change.path) }]);
-        }
-        let mut pending = Vec::new();
-        for (arrival, path) in arrivals(change) {
-            let path = if arrival == Arrival::Tree && is_above(&path) { watched.clone() } else { path };
-            if Change::relative(watched, &path).is_none() {
-                continue;
+        Ok(match self.feed.select {
+            // A walk may have lost the directory that the folder replaces.
+            _ if is_new_share && self.feed.folders == Folders::Included && self.has_walked => {
+                vec![rescan(if is_above(&change.path) { watched } else { &change.path })]
             }
-            let found = match arrival {
-                Arrival::Written => None,
-                _ => self.tree.find(OsStr::from_bytes(&join(&self.root, &path))).await?,
-            };
-            match found {
-                Some(dir) if arrival == Arrival::Tree && dir.kind == FileKind::Dir => {
-                    let walk = Box::new(MovedTree::new(client.clone(), path, dir.ino, change.cursor));
-                    pending.push(Pending::Tree { change: change.clone(), walk, files: VecDeque::new() });
+            _ if is_new_share && self.feed.folders == Folders::Included => Vec::new(),
+            _ if is_new_share && is_above(&change.path) => vec![Pending::BecameShare],
+            _ if is_folder_end && is_above(&change.path) => vec![Pending::FolderEnded(change.path.clone())],
+            Select::All => Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change)),
+            Select::Finished if is_new_share => vec![rescan(&change.path)],
+            Select::Finished if change.kind != ChangeKind::Rescan => {
+                let mut pending = Vec::new();
+                for (arrival, path) in arrivals(change) {
+                    let path = if arrival == Arrival::Tree && is_above(&path) { watched.clone() } else { path };
+                    if Change::relative(watched, &path).is_some() {
+                        pending.extend(self.arrive(change, arrival, path).await?);
+                    }
                 }
-                Some(other) if other.kind != FileKind::File || is_unclosed(client, other.ino).await? => {}
-                // The entry was moved or removed again, which a later change reports.
-                None if arrival == Arrival::Tree => {}
-                _ => pending.push(Pending::Change(derive(change, ChangeKind::Close, path))),
+                pending
             }
+            Select::Finished if is_folder_end || is_hidden(&change.path) => Vec::new(),
+            Select::Finished => vec![rescan(if is_above(&change.path) { watched } else { &change.path })],
+        })
+    }
+
+    /// What to report for the content that `change` has brought to `path`.
+    async fn arrive(&self, change: &Change, arrival: Arrival, path: Bytes) -> Result<Option<Pending>, WatchError> {
+        let found = match arrival {
+            Arrival::Written => None,
+            _ => self.find(&join(&self.root, &path)).await?,
+        };
+        Ok(match found {
+            Some(dir) if arrival == Arrival::Tree && dir.is_dir() => {
+                let walk = Box::new(MovedTree::after(&self.feed, path, dir.attr.ino, change.cursor));
+                Some(Pending::Tree { change: change.clone(), tree: Box::new(dir.tree), walk, files: VecDeque::new() })
+            }
+            Some(other) if other.attr.kind != FileKind::File => None,
+            Some(file) if is_unclosed(file.tree.session.client(), file.attr.ino).await? => None,
+            // The entry was moved or removed again, which a later change reports.
+            None if arrival == Arrival::Tree => None,
+            _ => Some(Pending::Change(derive(change, ChangeKind::Close, path))),
+        })
+    }
+
+    /// The entry at an absolute path, unless it is in a share that the watch does not cover.
+    async fn find(&self, path: &[u8]) -> Result<Option<Entry>, RemoteError> {
+        let path = OsStr::from_bytes(path);
+        if self.feed.folders == Folders::Omitted || self.tree.names(path)?.is_empty() {
+            let found = self.tree.find(path).await?;
+            return Ok(found.map(|attr| Entry { tree: self.tree.clone(), path: path.to_owned(), attr }));
         }
-        Ok(pending)
+        let (child, _) = match Box::pin(self.tree.child_at(path)).await {
+            Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => {
+                return Ok(None);
+            }
+            found => found?,
+        };
+        let entry = child.open().await?;
+        entry.tree.session.client().requests().skip_recalls();
+        Ok(Some(entry))
     }
 }
 
 impl Pending {
     fn cursor(&self) -> Option<FeedCursor> {
         match self {
-            Pending::Change(change) | Pending::Tree { change, .. } => Some(change.cursor),
-            Pending::BecameShare => None,
+            Pending::Change(change) | Pending::Tree { change, .. } | Pending::Folder { change, .. } => {
+                Some(change.cursor)
+            }
+            Pending::BecameShare | Pending::FolderEnded(_) => None,
         }
     }
 }
 
-impl Feed {
-    /// Starts after the latest change.
-    pub async fn open(client: Client, path: Bytes, select: Select) -> Result<Feed, WatchError> {
-        let (after, _) = client.requests().feed_head().await.map_err(feed_error)?;
-        Ok(Feed { client, path, after, select, is_at_head: false })
+/// Whether the cursor is from a watch that began before `path` was shared. That watch continues in the home's feed.
+async fn began_in_home(home: &Remote, share: &Remote, path: &OsStr, cursor: FeedCursor) -> Result<bool, WatchError> {
+    if feed::has_cursor(&share.client, cursor).await? {
+        return Ok(false);
     }
-
-    /// Reads the next page, starting at the same cursor until [`Feed::advance`]. With `wait`, it waits for a change,
-    /// even through an outage.
-    pub async fn read(&self, wait: bool) -> Result<Page, WatchError> {
-        if wait && self.is_at_head {
-            tokio::time::sleep(PAGE_INTERVAL).await;
-        }
-        let (after, path) = (self.after, self.path.clone());
-        let request = match self.select {
-            Select::All => FeedRequest::Changes { after, path, wait },
-            Select::Finished => FeedRequest::ChangesAndCloses { after, path, wait },
-        };
-        match self.client.requests().feed(request).await.map_err(feed_error)? {
-            FeedResponse::Page { changes, next, is_head } => Ok(Page { changes, next, is_head }),
-            FeedResponse::Expired => Err(WatchError::Expired(after)),
-            _ => Err(WatchError::Diverged(after)),
-        }
-    }
-
-    pub fn advance(&mut self, page: &Page) {
-        (self.after, self.is_at_head) = (page.next, page.is_head);
-    }
+    let is_folder = match home.child_at(&share.root_path(path)?).await {
+        Err(RemoteError::OutsideShares { .. }) => false,
+        found => found?.0.folder.is_some(),
+    };
+    Ok(is_folder && feed::has_cursor(&home.client, cursor).await?)
 }
 
 /// Joins two paths, either of which may be empty.

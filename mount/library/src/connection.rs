@@ -5,6 +5,7 @@ use kfs_base::mutex::lock;
 use kfs_client::connect::{Access, Login, load_config};
 use kfs_client::lending::borrow_or_connect;
 use kfs_client::{LossMark, LostChanges, Unconfirmed};
+use kfs_engines::moves::Crossings;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
@@ -24,6 +25,7 @@ pub struct Connection {
     login: Login,
     /// All uploads share them, because each takes the temporary files that it does not know for leftovers.
     pub uploaders: Uploaders,
+    pub crossings: Crossings,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
     closing: watch::Sender<()>,
@@ -68,6 +70,7 @@ impl Connection {
                 Handles::One => Uploaders::default(),
                 Handles::Many => Uploaders::tagged(format!("{:.16}-", SessionId::random().to_string())),
             },
+            crossings: Crossings::default(),
             namespaces: Mutex::default(),
             logout: Once::new(),
             closing: watch::Sender::new(()),

@@ -35,7 +35,7 @@ pub enum ErrorKind {
     InvalidInput,
     /// For example, the share is read-only, or the user lost it while a stream was open.
     PermissionDenied,
-    /// A rename cannot enter or leave a share.
+    /// A shared folder cannot move into another share.
     CrossesShares,
     QuotaExceeded,
     /// The server's disk is full.
@@ -44,8 +44,7 @@ pub enum ErrorKind {
     Changed,
     /// The content is damaged or no longer stored, or this login lacks its key.
     Unreadable,
-    /// The server no longer has the version, or the changes after the cursor; or the watched path entered or left
-    /// a share.
+    /// The server no longer has the version, or the changes after the cursor; or the watched shared folder has moved.
     Expired,
     /// The settings, the credential file or the topics are missing or invalid.
     Config,
@@ -58,8 +57,6 @@ pub enum ErrorKind {
     /// Kafka lost a change after acknowledging it.
     Lost,
     Other,
-    /// No call returns this, because a private directory cannot take the place of a shared folder.
-    NotShared,
     /// A shared folder with members can be emptied, but not removed.
     HasMembers,
 }
@@ -94,7 +91,7 @@ impl Error {
             // Reword these errors, because the engines' messages name commands and flags.
             kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
             kind @ ErrorKind::CrossesShares => {
-                Error::at(path, kind, "only one is in the share; copy and remove instead")
+                Error::at(path, kind, "a shared folder cannot move into another share; copy it instead")
             }
             kind if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Stale))) => {
                 Error::at(path, kind, "it or its directory was removed or moved into a share meanwhile")

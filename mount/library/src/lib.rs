@@ -30,7 +30,8 @@ use kfs_base::escape::shown;
 use kfs_engines::history::when::Moment;
 use kfs_engines::history::{is_internal, original};
 use kfs_engines::remote::session::SessionError;
-use kfs_engines::remote::{Entry, Move, RemoteError, Tree, is_temporary, means_directory, names, umask};
+use kfs_engines::remote::{Entry, Move, Tree, is_temporary, means_directory, names, umask};
+use kfs_engines::report::Silent;
 use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::upload::Overwrite;
 use kfs_engines::watch::Select;
@@ -169,6 +170,9 @@ impl Kfs {
     }
 
     /// Renames atomically, and replaces a file or an empty directory at `to`, like [`std::fs::rename`].
+    ///
+    /// Into or out of a share, it copies and then deletes, like `kfs mv`. Each file still appears atomically, and
+    /// repeating an interrupted call finishes it.
     pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
         let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
         let both = format!("cannot rename {} to {}", shown(from), shown(to));
@@ -240,9 +244,12 @@ impl Kfs {
         let planned = Box::pin(home.plan_move(from, to)).await?;
         let guards = planned.guards(to)?;
         let Move { source, from: old, to: new } = planned;
-        anyhow::ensure!(old.0.namespace() == new.dir.namespace(), RemoteError::CrossShare { path: shown(from) });
         anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
         let namespace = self.connection.namespace(&new.tree);
+        if old.0.namespace() != new.dir.namespace() {
+            let cross = Box::pin(self.connection.crossings.run(home, (from, &source.listed.attr), to, &Silent));
+            return self.connection.namespace(&source.listed.tree).durably(namespace.durably(cross)).await;
+        }
         namespace.durably(namespace.uploader.rename_if(old, (new.dir, new.name), Overwrite::Always, guards)).await
     }
 

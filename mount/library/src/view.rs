@@ -222,7 +222,7 @@ impl View {
         if dir.as_ref().is_err_and(is_virtual)
             && let Place::Directory(entries) = home.place(path, &names).await?
         {
-            return Ok(entries.iter().map(|name| virtual_dir(name)).collect());
+            return Ok(entries.keys().map(|name| virtual_dir(name)).collect());
         }
         let dir = dir?;
         anyhow::ensure!(dir.is_dir(), SessionError::Refused(Refusal::NotDirectory));

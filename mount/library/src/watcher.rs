@@ -4,7 +4,7 @@ use super::Result;
 use super::connection::{Connection, Transfer};
 use anyhow::Context;
 use bytes::Bytes;
-use kfs_engines::watch::{Select, Watch, WatchError};
+use kfs_engines::watch::{Folders, Select, Watch, WatchError};
 use proto::message::{Author, Change, ChangeKind, FeedCursor, FileKind};
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::sync::watch as latest;
 
-/// The changes below one path, in order. It waits through outages. Each share needs its own watcher.
+/// The changes below one path, in order, including those in your shared folders. It waits through outages.
 ///
 /// After [`ErrorKind::Expired`](super::ErrorKind::Expired), watch again without a cursor, and then list the files.
 pub struct Watcher {
@@ -89,11 +89,7 @@ impl Watcher {
         // Each watcher needs its own session, because a session can wait for only one page of the feed.
         let (login, watch) = connection.run(path, async |_| {
             let login = connection.log_in().await?;
-            let watch = async {
-                let mut watch = Watch::open(&login.enter(path).await?, path, since, select).await?;
-                watch.stop_at_shares(&login).await.map(|()| watch)
-            };
-            let watch = watch.await;
+            let watch = Box::pin(Watch::open(&login, path, since, select, Folders::Included)).await;
             if watch.is_err() {
                 login.close().await;
             }

@@ -458,7 +458,7 @@ class KfsFileSystem(AbstractFileSystem):
                     failures.errors = [error for error in failures.errors if not isinstance(error, FileNotFoundError)]
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """Renames each file or directory atomically. Like mv(1), it moves them into `path2` if that is a directory."""
+        """Works like mv(1), which renames atomically, but copies and deletes across a share's boundary."""
         self._ensure_current()
         if maxdepth is not None:
             raise ValueError("mv renames whole directories, so it takes no maxdepth; use copy and rm")

@@ -9,7 +9,7 @@ import time
 
 import fsspec
 import pytest
-from support import MIB, USER, Traffic, noise, process_state, run, wait_until
+from support import BOUND_SECS, MIB, USER, Traffic, noise, process_state, run, wait_until
 
 import kfs
 
@@ -136,9 +136,10 @@ def test_shares(fs, guest, top):
     guest.pipe(f"{shared}/d/file", b"two")
     fs.copy(f"{top}/d/file", f"{top}-private")
     assert fs.cat(f"{top}-private") == b"two"
-    with pytest.raises(OSError) as raised:
+    with fs.finished_files("/", timeout=BOUND_SECS) as files:
         fs.mv(f"{top}-private", f"{top}/published")
-    assert raised.value.errno == errno.EXDEV
+        assert f"{top}/published" in (file.path for file in files)
+    assert (guest.cat(f"{shared}/published"), fs.exists(f"{top}-private")) == (b"two", False)
     versions = fs.versions(f"{top}/d/file")
     assert versions[-1].author.user == "guest"
     assert [fs.cat(f"{top}/d/file", at=versions[index].id) for index in (0, -1)] == [b"one", b"two"]

@@ -133,6 +133,7 @@ impl std::fmt::Display for Pending {
 #[serde(tag = "ask", rename_all = "snake_case")]
 enum Request {
     Status,
+    ShareSpace,
     Drain,
     Flush {
         timeout: Duration,
@@ -451,8 +452,17 @@ impl Connection {
 
     /// Asks for the status. Waits at most [`ANSWER_TIMEOUT`].
     pub fn status(&mut self) -> Result<serde_json::Value, ControlError> {
+        self.ask_status(&Request::Status)
+    }
+
+    /// See [`server::Controlled::share_space`].
+    pub fn share_space(&mut self) -> Result<serde_json::Value, ControlError> {
+        self.ask_status(&Request::ShareSpace)
+    }
+
+    fn ask_status(&mut self, request: &Request) -> Result<serde_json::Value, ControlError> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        match self.send(&Request::Status).and_then(|()| self.read_reply(deadline)) {
+        match self.send(request).and_then(|()| self.read_reply(deadline)) {
             Ok(Reply::Status(status)) => Ok(status),
             other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }

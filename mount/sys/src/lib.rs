@@ -93,6 +93,7 @@ pub mod automount;
 pub mod control;
 pub mod daemon;
 pub mod detach;
+pub mod dir_list;
 pub mod exposed;
 pub mod group;
 pub mod helper;

@@ -31,7 +31,7 @@ fn cp_copies_whole_files_or_changes_nothing() {
         fails 'same target' k cp '/?/file' /new; fails '-r copies' k cp /a /c; test ! -e c
         fails 'is a directory' k cp -T /a/file /team; fails 'not a directory' k cp -rT /a /b/file
         fails 'no such directory' k cp /a/file /b/file/
-        fails 'could start here' login env -C $PWD/a kfs cp /a/file team"#;
+        login env -C $PWD/a kfs cp /a/file team; is two cat a/team; rm a/team"#;
     run(&owner, body);
     let body = r#"team=/Shared/cpowner/team; k cp $team/a/file /; is one cat file
         fails 'denied|read-only' k cp /file $team; fails 'denied|read-only' k rm -f $team/a/file
@@ -59,7 +59,9 @@ fn reading_commands_take_patterns_and_the_usual_flags() {
         k ls -lh /d/sub/deep | grep '3.80 KiB'; kfs ls -h | grep Usage; kfs du -h | grep Usage
         k du -hd 1 /d > $T/du; is '/d/sub /d/team /d' cut -d: -f2 <(tr -d ' ' < $T/du)
         grep '3.80 KiB in 1 files and 2 directories: /d/sub' $T/du
-        fails 'only with --glob' k rm -f '/d/*.csv'; fails 'needs a remote path' k rm -f $PWD/d/a.csv
+        fails 'only with --glob' k rm -f '/d/*.csv'
+        echo e > d/é.txt; is 'x e' k cat '/d/?.txt'; is '/d/a.txt /d/é.txt' k find /d -name '?.txt'
+        fails 'no such file' k cat '/d/??.txt'; k rm -f $PWD/d/é.txt
         fails 'is a directory' k rm -f /d; k rm -rf /absent/x /d/b.csv '/d/[ab].txt'
         is 'a b l' kfs cat --at s 'd/*.csv' 'd/[ab].txt'; is one kfs cat --at s 'd/team/p*'
         is b.csv kfs ls --deleted 'd/*.csv'; kfs versions 'd/a.*' | grep -x /d/a.txt:

@@ -164,12 +164,36 @@ fn watches_notice_a_new_share_and_its_move() {
     user.run("share /in pubmember");
     user.run("put - /in/file");
     assert_eq!(user.record("/in/file")["size"], 5);
-    assert!(user.publish("/").output().contains("needs its own publisher"));
+    assert!(user.publish("/").output().contains("add --with-shares"));
     let watcher = user.spawn(user.kfs("watch /in"));
     wait_for_output(&watcher, "from cursor");
     user.run("mv /in /moved");
     wait_for_output(&watcher, "reset\n");
     assert_eq!(publisher.wait(COMMAND_BOUND).unwrap().code(), Some(1));
+}
+
+#[test]
+fn a_publisher_discloses_the_names_in_shared_folders_only_on_request() {
+    let [user, _] = ["discreet", "discreetmember"].map(|name| User::add(shared(), name));
+    user.create_topic();
+    for words in ["mkdir /in/team", "put - /in/team/old", "share /in/team discreetmember"] {
+        user.run(words);
+    }
+    // Another watch makes the home's feed record the folder.
+    wait_for_output(&user.spawn(user.kfs("watch /in")), "from cursor");
+    let mut publisher = user.publish("--rescan /in");
+    user.run("put - /in/team/secret");
+    user.run("put - /in/public");
+    user.record("/in/public");
+    publisher.kill();
+    assert_eq!(paths(&user.records()), BTreeSet::from(["/in/public"]));
+
+    fs::remove_file(user.cursor_file()).unwrap();
+    let _publisher = user.publish("--rescan --with-shares /in");
+    user.run("put - /in/team/new");
+    for path in ["/in/team/old", "/in/team/secret", "/in/team/new"] {
+        assert_eq!(user.record(path)["size"], 5);
+    }
 }
 
 #[test]

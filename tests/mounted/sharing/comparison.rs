@@ -6,6 +6,7 @@
 mod interface;
 mod op;
 mod twin;
+mod whole;
 
 use crate::number;
 use anyhow::{Context, Result, ensure};
@@ -22,7 +23,7 @@ use twin::{Entry, Folders, Tree, Twin, ensure_equal};
 const TEAM: &str = "top/d0/team";
 const SOLO: &str = "top/d1/solo";
 /// About one of each kind.
-const OPERATIONS: u64 = 27;
+const OPERATIONS: u64 = 28;
 const MAX_REFUSED_PERCENT: usize = 20;
 
 #[test]
@@ -69,6 +70,7 @@ struct Comparison {
     /// The tree that both twins had after the last operation.
     tree: Tree,
     folders: Folders,
+    arrivals: whole::Arrivals,
     /// The operations so far, for a failure's message.
     log: Vec<String>,
     /// For each kind of operation, whether each attempt was refused.
@@ -87,7 +89,17 @@ impl Comparison {
         }
         let tree = plain.tree()?;
         let folders = sharing.folders()?;
-        Ok(Comparison { interface, plain, sharing, tree, folders, log: Vec::new(), refusals: BTreeMap::new() })
+        let arrivals = whole::Arrivals::start(&sharing)?;
+        Ok(Comparison {
+            interface,
+            plain,
+            sharing,
+            tree,
+            folders,
+            arrivals,
+            log: Vec::new(),
+            refusals: BTreeMap::new(),
+        })
     }
 
     fn play(&mut self, seed: u64) -> Result<()> {
@@ -103,6 +115,9 @@ impl Comparison {
                 let is_shared_again = !matches!(op, Op::Undelete { .. }) || self.folders == folders;
                 ensure!(is_shared_again, "the shared folders were {folders:?}, and are now {:?}", self.folders);
             }
+        }
+        if self.interface == Interface::Commands {
+            whole::compare_purges([&self.plain, &self.sharing], &self.tree)?;
         }
         self.check_refusals()
     }
@@ -133,6 +148,7 @@ impl Comparison {
                 Err(_) => ensure!(has_kept_folder, "it failed, but changed the tree"),
             }
         }
+        self.arrivals.expect(&self.tree, &tree)?;
         self.tree = tree;
         if !op.only_reads() {
             self.check_folders(op, is_refused)?;
@@ -211,9 +227,7 @@ impl Comparison {
         let refused = self.refusals.values().flatten().filter(|is_refused| **is_refused).count();
         println!("{refused} of {} operations were refused:\n{}", self.log.len(), self.log.join("\n"));
         ensure!(refused * 100 <= self.log.len() * MAX_REFUSED_PERCENT, "{refused} operations were refused");
-        // The libraries cannot move across a share's boundary, and most moves cross one.
-        let is_library = matches!(self.interface, Interface::Rust | Interface::Python);
-        for (kind, attempts) in self.refusals.iter().filter(|(kind, _)| !is_library || **kind != "mv") {
+        for (kind, attempts) in &self.refusals {
             ensure!(attempts.len() < 2 || attempts.contains(&false), "every {kind} was refused");
         }
         Ok(())

@@ -21,7 +21,7 @@ fn commands_take_local_paths_and_the_login_of_a_synced_folder() {
         fails 'leads out of' kfs versions exit/only
         rm both; kfs sync . --once
         says 'restored /Documents/both' kfs undelete both
-        fails 'could start here' kfs rm only; kfs rm $login only
+        fails '/Documents/only: no such' kfs rm only; kfs rm $login only
         kfs share team paths-member
         says 'the share /Documents/team' env -C team kfs history purge --yes
 

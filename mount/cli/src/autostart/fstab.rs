@@ -100,6 +100,16 @@ pub fn add(dir: &Path, extra: Option<&str>, user: Option<String>) -> Result<()> 
     }?)
 }
 
+/// The directories of all kfs lines.
+pub fn mountpoints() -> Vec<PathBuf> {
+    let table = fs::read(FSTAB).unwrap_or_default();
+    let mountpoint = |line: &[u8]| match &fields(line)[..] {
+        [_, dir, kind, ..] if kind == "kfs" || kind == mountinfo::FSTYPE => Some(dir.into()),
+        _ => None,
+    };
+    table.split(|byte| *byte == b'\n').filter_map(mountpoint).collect()
+}
+
 fn check_options(options: &str) -> Result<()> {
     // mount(8) keeps the options that start with `x-` to itself.
     let own = Vec::from_iter(options.split(',').filter(|option| !option.starts_with("x-"))).join(",");

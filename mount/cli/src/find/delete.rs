@@ -43,6 +43,9 @@ pub async fn delete(
 
 async fn top(home: &Tree, start: &Entry, origin: usize) -> Result<Top, RemoteError> {
     let Entry { tree, path, attr } = start;
+    if start.is_virtual() {
+        return Err(RemoteError::OutsideShares { path: shown(path) });
+    }
     let top = Top { path: path.into(), dir: None, target: Some(start.clone().into()), sources: Vec::new(), origin };
     if attr.ino != tree.root {
         let (dir, _) = tree.parent(path).await?;

@@ -80,10 +80,16 @@ impl Search<'_> {
                 Some(Row { name: entry.name, attr: entry.attr, folder: None }).filter(needs_visit).map(Box::new),
             );
         };
-        dir.tree.scan(dir.attr.ino, add).await?;
+        let row = |(name, Child { listed, folder }): (Name, Child)| Row { name, attr: listed.attr, folder };
+        if dir.is_virtual() {
+            let children = dir.virtual_children().await?;
+            is_empty = children.is_empty();
+            rows.extend(children.into_iter().filter(|_| self.descends(depth)).map(row).map(Box::new));
+        } else {
+            dir.tree.scan(dir.attr.ino, add).await?;
+        }
         while !links.is_empty() {
             let batch = links.split_off(links.len().saturating_sub(LINKS_PER_BATCH));
-            let row = |(name, Child { listed, folder }): (Name, Child)| Row { name, attr: listed.attr, folder };
             rows.extend(
                 dir.tree.classify(&dir.path, batch).await?.into_iter().map(row).filter(needs_visit).map(Box::new),
             );

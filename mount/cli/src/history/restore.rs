@@ -56,14 +56,14 @@ struct Line {
 type Output = RefCell<Vec<Line>>;
 
 pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -> Result<()> {
-    let location = Location::find(&access, &[path])?;
+    let location = Location::for_history(&access, &[path])?;
     let mode = if delete { Mode::Exact } else { Mode::Replace };
     let choose = async |home: &Tree, path: &OsStr| match &at {
         Some(at) => Ok(at.clone()),
         None => past::previous_moment(home, path).await,
     };
     if dry_run {
-        let sync = location.folder_sync();
+        let sync = location.nearest_folder_sync();
         return connection::read(location, async |home, paths| {
             sync.before_reading(paths, &Terminal::default()).await?;
             print_plan(home, &paths[0], &choose(home, &paths[0]).await?, mode).await
@@ -84,7 +84,7 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
 
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
     let options = undelete::Options { recursive: args.recursive, can_ask: can_ask() };
-    change(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, paths, output| {
+    change(Location::for_history(&args.access, &args.paths)?, Mode::Keep, async |home, paths, output| {
         let add = |index, restored| output.borrow_mut().push(Line { index, restored, undo: None });
         undelete::run(home, paths, options, add).await
     })
@@ -97,7 +97,7 @@ fn change(
     work: impl AsyncFnOnce(Target<'_>, &[OsString], &Output) -> Result<()>,
 ) -> Result<()> {
     let (leftovers, terminal) = (Leftovers::default(), Terminal::default());
-    let (sync, output) = (location.folder_sync(), Output::default());
+    let (sync, output) = (location.nearest_folder_sync(), Output::default());
     let mut is_everywhere = !sync.is_in_folder();
     let work = async |home: &Remote, paths: &[OsString]| {
         match mode {

@@ -1,13 +1,13 @@
 //! Logs a command in: through its mount or running sync where that lends its login, or else by itself.
 
-use super::{Location, Origin, Subject, has_connection_flags};
-use anyhow::{Context, Result, bail};
+use super::{Location, Origin, has_connection_flags, has_login};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, Login, SavedLogin, load_config, load_config_offline, overlap};
 use kfs_client::lending;
 use kfs_config::Config;
-use kfs_engines::remote::{Remote, Tree};
+use kfs_engines::remote::{Advised, Remote, Tree};
 use kfs_sys::control::{self, ControlError};
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
@@ -25,7 +25,7 @@ impl Location {
     /// Does the blocking part of the login, including a password prompt, and returns the rest.
     pub fn connect(&self) -> Result<Connecting> {
         match &self.origin {
-            Some(Origin::Mount(mount)) => self.connect_through(mount),
+            Some(Origin::Mount(mount)) => self.connect_through(mount).map_err(|error| self.explain_entrance(error)),
             Some(Origin::Folder { dir, .. }) => {
                 // A running sync exits if a change removes its root.
                 let Some(channel) = (!self.intent.is_change()).then(|| kfs_sync::status::borrow(dir)).flatten() else {
@@ -44,8 +44,7 @@ impl Location {
     /// For a user without a login, the writable mount of the working directory or the home directory. A home on kfs
     /// hides the login that it was mounted with.
     fn mount_instead_of_login(&self) -> Result<Option<MountEntry>> {
-        let Config { brokers, credential, user, .. } = self.config()?;
-        if has_connection_flags(&self.access) || brokers.is_some() || credential.is_some() || user.is_some() {
+        if has_login(self.config()?) || has_connection_flags(&self.access) {
             return Ok(None);
         }
         let dirs = std::env::current_dir().into_iter().chain(std::env::home_dir());
@@ -63,11 +62,24 @@ impl Location {
         user.is_some_and(|user| user != used.user) || own.prefix != used.prefix || !overlap(&brokers, &used.brokers)
     }
 
+    /// Connects with the user's own login, without a prompt.
+    pub(super) async fn connect_own(&self) -> Result<Remote> {
+        let connect = async {
+            let own = load_config_offline(&self.access.options())?;
+            ensure!(own.credential.is_some() || own.password_file.is_some(), "it needs a password");
+            let start = move || anyhow::Ok(lending::borrow_or_connect(Login::from_config(&own)?)?);
+            anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?)
+        };
+        let advice = "run the command in the mount or synced folder, or start a remote path with kfs:///";
+        let failure = "nothing was changed: cannot check whether your own login has that path too";
+        connect.await.context(failure).map_err(|error| Advised::wrap(error, advice))
+    }
+
     fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {
         let connection = control::connect_to(mount).context("cannot use the mount's login")?;
         let dir = mount.mountpoint.clone();
-        if self.subject == Subject::Files && connection.hello().options.contains_key("at") {
-            bail!("the mount on {} shows an earlier state; add --at WHEN, or start the path with /", shown(&dir));
+        if !self.allows_past_mount && connection.hello().options.contains_key("at") {
+            bail!("the mount on {} shows an earlier state; add --at WHEN, or give a remote path", shown(&dir));
         }
         if !connection.hello().is_this_release() {
             let why = format!("runs another release of kfs until you run `kfs-mount --replace {}`", quoted(&dir));

@@ -126,7 +126,7 @@ fn path_in_mount(mount: &MountEntry, real: &Path) -> Option<PathBuf> {
 /// shows that: no download or archive contains one.
 fn trusted_pairing(dir: &Path) -> Result<Option<Pairing>> {
     let Ok(state) = dir.join(STATE_DIR).symlink_metadata() else { return Ok(None) };
-    let advice = "pass --user or --brokers to give remote paths";
+    let advice = "start a remote path with kfs:///";
     let Some(pairing) = Pairing::load(dir).with_context(|| format!("cannot use the synced folder ({advice})"))? else {
         return Ok(None);
     };

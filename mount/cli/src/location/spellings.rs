@@ -14,10 +14,7 @@ impl Spellings {
         if remote == given {
             return Spellings::default();
         }
-        let spell = |(remote, given): (&OsString, &OsString)| {
-            (remote.into(), if Path::new(given).is_relative() { given } else { remote }.clone())
-        };
-        Spellings(remote.iter().zip(given).map(spell).collect())
+        Spellings(remote.iter().map(PathBuf::from).zip(given.iter().cloned()).collect())
     }
 
     pub fn of(&self, path: &OsStr) -> OsString {
@@ -43,6 +40,9 @@ mod tests {
         let remote = ["/work/.", "/work/a/", "/work/b"].map(OsString::from);
         let spellings = Spellings::new(&remote, &[".", "a/", "/mnt/work/b"].map(OsString::from));
         let spelled = ["/work/.", "/work/./x", "/work/a/x", "/work/b/x", "/other", "name"];
-        assert_eq!(spelled.map(|path| spellings.of(path.as_ref())), [".", "./x", "a/x", "/work/b/x", "/other", "name"]);
+        assert_eq!(
+            spelled.map(|path| spellings.of(path.as_ref())),
+            [".", "./x", "a/x", "/mnt/work/b/x", "/other", "name"]
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Resolves the shell's paths: remote ones against its working directory, local ones as a Unix shell would.
 
+use crate::location::as_url;
 use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
-use kfs_engines::remote::means_directory;
+use kfs_engines::remote::{means_directory, strip_scheme};
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -37,9 +38,9 @@ impl WorkingDir {
         WorkingDir(Some(dir))
     }
 
-    /// Before the first `cd`, a path stays as typed, and means what it does in other commands.
+    /// After the first `cd`, a relative path is remote. Any other means what it does in other commands.
     pub fn resolve(&self, path: &OsStr) -> OsString {
-        if self.0.is_none() || path.is_empty() {
+        if self.0.is_none() || path.is_empty() || strip_scheme(path).is_some() {
             return path.to_owned();
         }
         let mut resolved = self.join(path).path().to_owned();
@@ -47,7 +48,7 @@ impl WorkingDir {
             // Adds the slash that marks a directory.
             resolved.push("");
         }
-        resolved.into()
+        if Path::new(path).is_relative() { as_url(resolved.as_os_str()) } else { resolved.into() }
     }
 }
 
@@ -102,6 +103,6 @@ mod tests {
         assert_eq!(start.resolve("./a".as_ref()), "./a");
         let dir = start.join("a/b/".as_ref());
         let resolved = ["c", "c/", ".", "../c", "../../..", "/c", ""].map(|path| dir.resolve(path.as_ref()));
-        assert_eq!(resolved, ["/a/b/c", "/a/b/c/", "/a/b/", "/a/c", "/", "/c", ""]);
+        assert_eq!(resolved, ["kfs:///a/b/c", "kfs:///a/b/c/", "kfs:///a/b/", "kfs:///a/c", "kfs:///", "/c", ""]);
     }
 }

@@ -5,7 +5,7 @@ use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use kfs_client::conflicts::{Conflicts, ListedConflict};
 use kfs_client::{ClientStatus, JournalStatus};
-use kfs_daemon::mounted::MountStatus;
+use kfs_daemon::mounted::{MountStatus, ShareSpace};
 use kfs_fs::MemoryCacheStatus;
 use kfs_fs::disk_cache::DiskCacheStatus;
 use proto::Time;
@@ -20,6 +20,7 @@ const FULL_BYTES: u64 = 1 << 20;
 pub struct Summary {
     pub title: String,
     pub status: MountStatus,
+    pub share_space: Vec<ShareSpace>,
     /// The mountpoint, unless the mount is detached.
     pub place: Option<PathBuf>,
     pub is_served: bool,
@@ -66,7 +67,8 @@ impl Summary {
     fn problems(&self) -> Vec<(&'static str, Vec<String>)> {
         let status = &self.status;
         let outage = outage_line(status);
-        let full = self.place.as_deref().filter(|_| outage.is_none()).and_then(full_line);
+        let is_in_share = self.share_space.iter().any(|share| share.is_mounted);
+        let full = self.place.as_deref().filter(|_| outage.is_none() && !is_in_share).and_then(full_line);
         let journal = status.client.journal.iter().filter_map(|journal| journal.broken.as_ref());
         let cache = status.disk_cache.iter().filter_map(|cache| cache.broken.as_ref());
         let disks = journal.map(|why| format!("the journal does not work: {why}"));
@@ -85,6 +87,10 @@ impl Summary {
             ("Write the files below again.", status.losses.iter().map(|loss| format!("LOSS: {loss}")).collect()),
             (reconnect, outage.into_iter().chain(offline_shares).chain(faults).collect()),
             ("Delete files, or ask for more space; `kfs df` shows what takes it.", Vec::from_iter(full)),
+            (
+                "Delete files in the share, or ask its owner for more space.",
+                self.share_space.iter().filter_map(full_share_line).collect(),
+            ),
             (
                 "Run `kfs recover` to retrieve saved changes.",
                 status.conflicts.iter().flat_map(conflict_lines).collect(),
@@ -143,11 +149,26 @@ fn full_line(mountpoint: &Path) -> Option<String> {
     std::thread::Builder::new().spawn(move || sender.send(rustix::fs::statvfs(&mountpoint)).is_ok()).ok()?;
     let space = answer.recv_timeout(SPACE_TIMEOUT).ok()?.ok()?;
     let [total, free] = [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
-    if free < FULL_BYTES.min(total / 100) {
+    if is_full(total, free) {
         let [total, free] = [total, free].map(BinaryBytes);
         return Some(format!("your quota or the server's disk is full: {free} of {total} are free"));
     }
     (space.f_files > 0 && space.f_favail == 0).then(|| format!("your quota of {} files is full", space.f_files))
+}
+
+fn full_share_line(ShareSpace { path, owner, usage, .. }: &ShareSpace) -> Option<String> {
+    let lack = if is_full(usage.total.bytes, usage.free.bytes) {
+        format!("{} of {} are free", BinaryBytes(usage.free.bytes), BinaryBytes(usage.total.bytes))
+    } else if usage.free.inodes == 0 {
+        format!("it can hold only {} files", usage.total.inodes)
+    } else {
+        return None;
+    };
+    Some(format!("share {path}, which {owner} owns, is full: {lack}"))
+}
+
+fn is_full(total_bytes: u64, free_bytes: u64) -> bool {
+    free_bytes < FULL_BYTES.min(total_bytes / 100)
 }
 
 fn detail_lines(status: &MountStatus) -> Vec<String> {
@@ -215,7 +236,15 @@ mod tests {
     fn a_healthy_mount_has_one_line_and_another_starts_with_advice() {
         let text = |status: MountStatus| {
             let place = Some("/proc".into());
-            Summary { title: "mount".to_owned(), status, place, is_served: true, replaced: Vec::new() }.text(false)
+            Summary {
+                title: "mount".to_owned(),
+                status,
+                share_space: Vec::new(),
+                place,
+                is_served: true,
+                replaced: Vec::new(),
+            }
+            .text(false)
         };
         assert_eq!(text(MountStatus::default()), "mount: online, nothing pending");
         let refused = text(MountStatus { login_refused: true, ..MountStatus::default() });

@@ -49,8 +49,9 @@ pub(super) fn run(args: &WatchArgs, location: &Location, topic: &str) -> Result<
     let publisher = Arc::new(Mutex::new(publisher));
     let work = async move |home: &Remote| {
         location.check(home).await?;
-        if home.shares_entry().await?.is_some() && home.enter(&args.path).await?.root == home.root {
-            errln!("kfs: any shared folder below {} needs its own publisher", shown(&args.path));
+        if !args.with_shares && !home.own_shares().await?.is_empty() && home.enter(&args.path).await?.root == home.root
+        {
+            errln!("kfs: shared folders below {} are not published; add --with-shares for them", shown(&args.path));
         }
         let pipeline = Pipeline { args, topic, publisher, saved: SavedCursor::lock(home, &args.path, topic)? };
         pipeline.run(home).await
@@ -161,7 +162,7 @@ async fn read_batches(mut watch: Watch, sender: mpsc::Sender<Batch>) -> Result<I
         for change in changes.iter().filter(|change| change.kind == ChangeKind::Rescan) {
             errln!(
                 "kfs: publishing a rescan record, because the feed cannot name some files in {}; if that is a shared \
-                 folder now, it needs its own publisher",
+                 folder, its later files need --with-shares",
                 printable(&change.path)
             );
         }

@@ -159,7 +159,7 @@ impl Follower {
     }
 
     fn planner(&self) -> Planner<'_> {
-        Planner { notifier: &self.notifier, client: &self.feed.client, tree: &self.tree, dirs: &self.dirs }
+        Planner { notifier: &self.notifier, feed: &self.feed, tree: &self.tree, dirs: &self.dirs }
     }
 
     async fn start_over(&mut self, cause: WatchError) {

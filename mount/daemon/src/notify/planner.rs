@@ -5,9 +5,8 @@ use super::dirs::Dirs;
 use super::items::{Item, ItemKind};
 use super::names::{MAX_NAMES, Place};
 use super::script::{Event, EventKind, FileEvent};
-use kfs_client::Client;
 use kfs_engines::remote::Tree;
-use kfs_engines::watch::{Arrival, MovedTree, WatchError, is_unclosed};
+use kfs_engines::watch::{Arrival, Feed, MovedTree, WatchError, is_unclosed};
 use kfs_fs::Stat;
 use kfs_routing::is_virtual;
 use proto::Ino;
@@ -17,7 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 
 pub struct Planner<'a> {
     pub notifier: &'a Notifier,
-    pub client: &'a Client,
+    pub feed: &'a Feed,
     pub tree: &'a Tree,
     pub dirs: &'a Dirs,
 }
@@ -39,11 +38,11 @@ impl Planner<'_> {
             (ItemKind::Exchanged, Some(place)) => vec![Event { kind: EventKind::Touch, place, outdated: None }],
             (ItemKind::Arrived(Arrival::Written, _), Some(place)) => vec![self.closed(place).await?],
             (ItemKind::Arrived(arrival, cursor), Some(place)) => match self.dirs.lookup(place.clone()).await? {
-                Some(file) if file.kind == FileKind::File && !is_unclosed(self.client, file.ino).await? => {
+                Some(file) if file.kind == FileKind::File && !is_unclosed(&self.feed.client, file.ino).await? => {
                     vec![self.closed(place).await?]
                 }
                 Some(dir) if (*arrival, dir.kind) == (Arrival::Tree, FileKind::Dir) && self.is_held(dir.ino) => {
-                    let walk = MovedTree::new(self.client.clone(), item.path.clone(), dir.ino, *cursor);
+                    let walk = MovedTree::after(self.feed, item.path.clone(), dir.ino, *cursor);
                     return Ok(Plan::Walk(Box::new(walk)));
                 }
                 _ => Vec::new(),
@@ -131,7 +130,7 @@ impl Planner<'_> {
 
     async fn is_current(&self, place: &Place, held: &Stat) -> Result<bool, WatchError> {
         // Under a delegation, the server may not have this mount's own changes yet.
-        let fs = self.notifier.volumes.get(self.client.namespace());
+        let fs = self.notifier.volumes.get(self.feed.client.namespace());
         let cached = fs.and_then(|fs| fs.cached().leased_inode(place.0, &place.1));
         if is_virtual(held.ino) || cached == Some(Ino(held.ino)) {
             return Ok(true);
@@ -149,6 +148,6 @@ impl Planner<'_> {
     }
 
     fn is_share_dir(&self, held: &Stat) -> bool {
-        Ino(held.ino).namespace() != self.client.namespace()
+        Ino(held.ino).namespace() != self.feed.client.namespace()
     }
 }

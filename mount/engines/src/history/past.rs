@@ -1,9 +1,9 @@
 //! Opens the remote tree as it was at WHEN.
 
 use super::compare::same_content;
+use super::original;
 use super::versions::{NamedVersion, not_in_history};
 use super::when::{Moment, describe, part_name, version_id};
-use super::{original, snapshots};
 use crate::remote::place::Place;
 use crate::remote::{Tree, names};
 use crate::report::{Reporter, Silent};
@@ -135,7 +135,7 @@ pub async fn elsewhere(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment
 /// The moment that WHEN selects in `live`. In a share of the user's, the name of a home's snapshot selects its part.
 async fn in_tree(home: &Tree, live: &Tree, at: &Moment) -> Result<Moment> {
     let is_name = live.root != home.root && matches!(at.readings(), [When::Snapshot(_), ..]);
-    if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace()) {
+    if is_name && home.own_shares().await?.iter().any(|share| share.namespace == live.root.namespace()) {
         return Ok(at.clone().in_share_of(&home.session.own_key().name));
     }
     Ok(at.clone())

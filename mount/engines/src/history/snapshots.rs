@@ -6,14 +6,12 @@
 use super::original;
 use super::when::{Moment, part_name};
 use crate::remote::Tree;
-use crate::remote::place::{is_own, path_of};
+use crate::remote::place::path_of;
 use crate::remote::session::{Session, SessionError};
 use crate::report::Reporter;
+use crate::shares::in_each;
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::{StreamExt, stream};
 use proto::message::{HistoryRequest, Mark, Op, Refusal, SessionOp, ShareInfo, Snapshot, When};
-
-const SHARES_IN_FLIGHT: usize = 8;
 
 /// Creates a snapshot and waits until it is durable. A share that fails does not prevent the rest of the snapshot.
 pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn Reporter) -> Result<Mark> {
@@ -95,15 +93,8 @@ pub async fn disposable(home: &Tree, share: &Session) -> Result<Option<Vec<Strin
         .collect())
 }
 
-/// The finished shares that the user owns. Empty if the tree is itself a share.
-pub async fn owned_shares(tree: &Tree) -> Result<Vec<ShareInfo>, SessionError> {
-    let mut shares = if tree.root.namespace().is_share() { Vec::new() } else { tree.session.shares().await? };
-    shares.retain(is_own);
-    Ok(shares)
-}
-
 /// The share's state at the WHEN that has selected `mark` in the home.
-async fn mark_in_share(home: &Tree, share: &Session, at: Option<&Moment>, mark: Mark) -> Result<Option<Mark>> {
+pub async fn mark_in_share(home: &Tree, share: &Session, at: Option<&Moment>, mark: Mark) -> Result<Option<Mark>> {
     let Some(at) = at else { return Ok(Some(share.mark_now().await?)) };
     share.barrier().await?;
     let when = match at.readings() {
@@ -127,7 +118,7 @@ async fn remove_parts(tree: &Tree, name: &str) -> Result<bool> {
 
 /// Fails if a received share already has a part with this name, which deleting the new snapshot would delete too.
 async fn refuse_older_parts(tree: &Tree, name: &str) -> Result<()> {
-    if owned_shares(tree).await?.iter().all(|share| is_creator(tree, share)) {
+    if tree.own_shares().await?.iter().all(|share| is_creator(tree, share)) {
         return Ok(());
     }
     let find = async |share: &ShareInfo, session: &Session, part: &str| {
@@ -152,23 +143,8 @@ async fn each_part<T>(
     name: &str,
     work: impl AsyncFn(&ShareInfo, &Session, &str) -> Result<T>,
 ) -> Result<Vec<T>> {
-    let shares = owned_shares(tree).await?;
-    if shares.is_empty() {
-        return Ok(Vec::new());
-    }
     let part = part_name(&tree.session.own_key().name, name);
-    let visit = async |share: &ShareInfo| {
-        let session = tree.session.open_share(share.namespace).await?;
-        let result = work(share, &session, &part).await;
-        session.close().await;
-        result
-    };
-    let results: Vec<Result<T>> = stream::iter(shares.iter().map(&visit)).buffered(SHARES_IN_FLIGHT).collect().await;
-    let describe =
-        |(share, result): (&ShareInfo, &Result<T>)| Some(format!("{}: {:#}", path_of(share), result.as_ref().err()?));
-    let failures = Vec::from_iter(shares.iter().zip(&results).filter_map(describe));
-    ensure!(failures.is_empty(), "{}", failures.join("; "));
-    results.into_iter().collect()
+    in_each(tree, &tree.own_shares().await?, async |share, inner| work(share, &inner.session, &part).await).await
 }
 
 async fn add(session: &Session, name: &str, mark: Mark) -> Result<()> {

@@ -76,7 +76,12 @@ impl Moment {
         if let Some(mark) = self.find(session).await? {
             return Ok(mark);
         }
+        let is_member = session.client().namespace().is_share() && session.client().role() != Role::Owner;
         let reason = match self.readings.as_deref() {
+            Ok([When::Snapshot(_)]) if is_member => {
+                "it is no time, and no snapshot from after you joined this share (see `kfs snapshot list --share PATH`)"
+                    .to_owned()
+            }
             Ok([.., When::Time(_)]) => "that time has expired or is before the start of history".to_owned(),
             Ok([When::Snapshot(_), ..]) => "it is neither a time nor a snapshot (see `kfs snapshot list`)".to_owned(),
             Ok(_) => "that version has expired or does not exist".to_owned(),

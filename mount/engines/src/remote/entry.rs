@@ -48,9 +48,9 @@ impl Tree {
         tree.conclude(path, found).await
     }
 
-    /// Opens many paths at once, and yields them in order.
+    /// Runs [`Tree::open_for_walk`] on many paths at once, and yields them in order.
     pub fn open_all(&self, paths: &[OsString]) -> impl Stream<Item = Result<Entry, RemoteError>> {
-        stream::iter(0..paths.len()).map(|index| self.open(&paths[index])).buffered(VISITS_IN_FLIGHT)
+        stream::iter(0..paths.len()).map(|index| self.open_for_walk(&paths[index])).buffered(VISITS_IN_FLIGHT)
     }
 
     /// The entry that the last name of `path` has in its directory, and that directory and name.
@@ -117,11 +117,15 @@ impl Child {
     /// Fails for a share that this user cannot open.
     pub async fn open(self) -> Result<Entry, RemoteError> {
         let Some(share) = self.folder else { return Ok(self.listed) };
+        let is_link = !self.listed.is_virtual();
         let Entry { tree, path, attr } = self.listed;
         let open = async move {
             let names = names(&path)?;
-            let share = tree.enter_share(&path, share, names.len()).await?;
-            share.behind_link(&tree, &names, attr.ino).conclude(&path, Descent::default()).await
+            let mut share = tree.enter_share(&path, share, names.len()).await?;
+            if is_link {
+                share = share.behind_link(&tree, &names, attr.ino);
+            }
+            share.conclude(&path, Descent::default()).await
         };
         Box::pin(open).await
     }
@@ -136,6 +140,9 @@ impl From<Entry> for Child {
 impl Entry {
     /// A directory's entries, in no order.
     pub async fn children(&self) -> anyhow::Result<Vec<(Name, Child)>> {
+        if self.is_virtual() {
+            return Ok(self.virtual_children().await?);
+        }
         let mut entries = Vec::new();
         let add = |entry: Listed| entries.extend((!is_moved(entry.name.as_bytes())).then_some(entry));
         self.tree.scan(self.attr.ino, add).await?;

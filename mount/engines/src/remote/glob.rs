@@ -2,9 +2,9 @@
 
 use super::entry::OPENS_IN_FLIGHT;
 use super::place::Place;
+use super::wildcard::{Syntax, Wildcard};
 use super::{RemoteError, Tree, Visited, child, gather, is_generated, is_moved, join, means_directory, names, path_of};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use globset::{Glob, GlobMatcher};
 use indicatif::ProgressBar;
 use proto::Name;
 use proto::message::{FileKind, Listed, Refusal};
@@ -16,13 +16,19 @@ use std::os::unix::ffi::OsStrExt;
 const PATTERNS_IN_FLIGHT: usize = 16;
 
 /// A pattern for one name.
-pub struct Pattern(GlobMatcher);
+pub struct Pattern {
+    wildcard: Wildcard,
+    starts_with_dot: bool,
+}
 
 impl Pattern {
     /// `None` if the name has no wildcard, or is no valid pattern.
     pub fn parse(name: &[u8]) -> Option<Pattern> {
-        let text = str::from_utf8(name).ok().filter(|text| text.contains(['*', '?', '[', '{']))?;
-        Some(Pattern(Glob::new(text).ok()?.compile_matcher()))
+        if !name.iter().any(|byte| b"*?[{".contains(byte)) {
+            return None;
+        }
+        let wildcard = Wildcard::new(name, Syntax { has_braces: true, ignores_case: false })?;
+        Some(Pattern { wildcard, starts_with_dot: name.starts_with(b".") })
     }
 
     /// The directory in which the path's first pattern applies. `None` if the path has no pattern.
@@ -34,8 +40,8 @@ impl Pattern {
 
     /// As in a shell, only a dot matches a leading dot.
     pub fn matches(&self, name: &[u8]) -> bool {
-        let is_hidden = name.starts_with(b".") && !self.0.glob().glob().starts_with('.');
-        !is_hidden && !is_generated(name) && !is_moved(name) && self.0.is_match(OsStr::from_bytes(name))
+        let is_hidden = name.starts_with(b".") && !self.starts_with_dot;
+        !is_hidden && !is_generated(name) && !is_moved(name) && self.wildcard.matches(name)
     }
 }
 
@@ -106,7 +112,7 @@ impl Tree {
             }
             Err(RemoteError::OutsideShares { .. }) => {
                 if let Place::Directory(names) = self.place(path, &names(path)?).await? {
-                    found = names;
+                    found = names.into_keys().collect();
                 }
             }
             Ok(_) | Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => {

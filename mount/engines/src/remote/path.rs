@@ -8,6 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 
 /// The longest path that can be looked up. A mount can create deeper entries, and walks reach them.
 pub const MAX_PATH_BYTES: usize = 32_767;
+/// Starts an argument that is always a remote path.
+pub const SCHEME: &str = "kfs://";
 /// Starts the name of a file whose transfer is incomplete.
 pub const TEMPORARY_PREFIX: &str = ".kfs-part-";
 const MIN_GENERATED_BYTES: usize = 16;
@@ -53,6 +55,11 @@ pub fn child(dir: &OsStr, name: &Name) -> OsString {
 /// The absolute path with these names.
 pub fn path_of(names: &[Name]) -> OsString {
     join("/".as_ref(), OsStr::from_bytes(&Vec::from_iter(names.iter().map(Name::as_bytes)).join(&b'/')))
+}
+
+/// The rest of an argument that starts with [`SCHEME`].
+pub fn strip_scheme(argument: &OsStr) -> Option<&OsStr> {
+    argument.as_bytes().strip_prefix(SCHEME.as_bytes()).map(OsStr::from_bytes)
 }
 
 /// Whether the path ends in a slash, and so must name a directory.

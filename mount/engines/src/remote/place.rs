@@ -5,8 +5,8 @@ use crate::remote::tree::{Descent, Fetch, Tree};
 use bytes::Bytes;
 use kfs_base::escape::printable;
 use proto::message::{Attr, FileKind, Folder, Op, Refusal, Role, ShareInfo, View};
-use proto::{Ino, Name};
-use std::collections::BTreeSet;
+use proto::{Ino, Name, NamespaceId};
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
@@ -18,8 +18,8 @@ pub const ALIAS: &str = ".kfs-shared";
 /// Where a remote path leads.
 pub enum Place {
     Home,
-    /// A virtual directory with these entries.
-    Directory(BTreeSet<Vec<u8>>),
+    /// A virtual directory with these entries. Each is a share, or else an owner's virtual directory.
+    Directory(BTreeMap<Vec<u8>, Option<NamespaceId>>),
     /// The first `depth` names of the path lead to the share's root.
     Share {
         share: Box<ShareInfo>,
@@ -136,7 +136,7 @@ impl Exit {
 
 fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Place, SessionError> {
     let Some(owner) = names.first() else {
-        return Ok(Place::Directory(shares.iter().map(|share| share.owner.as_str().into()).collect()));
+        return Ok(Place::Directory(shares.iter().map(|share| (share.owner.as_str().into(), None)).collect()));
     };
     let mut owned = shares.iter().filter(|share| share.owner.as_str().as_bytes() == owner.as_bytes()).peekable();
     let place = match names.get(1) {
@@ -144,7 +144,8 @@ fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Pl
             .find(|share| share.name == *name)
             .map(|share| Place::Share { share: Box::new(share.clone()), depth: depth + 2 }),
         None => {
-            owned.peek().is_some().then(|| Place::Directory(owned.map(|share| share.name.as_bytes().into()).collect()))
+            let entry = |share: &ShareInfo| (share.name.as_bytes().into(), Some(share.namespace));
+            owned.peek().is_some().then(|| Place::Directory(owned.map(entry).collect()))
         }
     };
     // Do not return `Place::Home`, or `mkdir -p` would create a real directory that hides all shares.

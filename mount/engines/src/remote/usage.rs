@@ -40,7 +40,7 @@ impl Usage {
         progress: &ProgressBar,
     ) -> impl Stream<Item = Result<Breakdown, RemoteError>> {
         let measure = move |index: usize| async move {
-            Usage::by_directory(&tree.open(&paths[index]).await?, max_depth, progress).await
+            Usage::by_directory(&tree.open_for_walk(&paths[index]).await?, max_depth, progress).await
         };
         stream::iter(0..paths.len()).map(measure).buffered(WALKS_IN_FLIGHT)
     }
@@ -61,12 +61,17 @@ impl Usage {
                 true => others.push(entry),
                 false => usage.count(&entry.attr),
             };
-            match dir.tree.scan(dir.attr.ino, count).await {
-                // It may have been removed since it was listed.
-                Ok(()) | Err(RemoteError::NotFound { .. }) => {}
-                Err(error) => return Err(error),
-            }
-            for (name, child) in dir.tree.classify(&dir.path, others).await? {
+            let entries = if dir.is_virtual() {
+                dir.virtual_children().await?
+            } else {
+                match dir.tree.scan(dir.attr.ino, count).await {
+                    // It may have been removed since it was listed.
+                    Ok(()) | Err(RemoteError::NotFound { .. }) => {}
+                    Err(error) => return Err(error),
+                }
+                dir.tree.classify(&dir.path, others).await?
+            };
+            for (name, child) in entries {
                 let below = path.iter().chain([OsStr::from_bytes(name.as_bytes())]).take(max_depth);
                 match child.is_dir() {
                     true => children.push((child, PathBuf::from_iter(below))),

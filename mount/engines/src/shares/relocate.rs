@@ -33,6 +33,7 @@ use std::time::Duration;
 /// The most attempts to copy and commit the folder. Each copies what changed during the one before.
 const MAX_PASSES: u32 = 6;
 const PAUSE: Duration = Duration::from_millis(200);
+const MAX_WAIT: Duration = Duration::from_hours(24);
 
 /// The folder at one mark.
 struct Folder<'a> {
@@ -136,7 +137,7 @@ pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, repor
 /// Deletes an unfinished share.
 pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
     // Begin a new copy pass, which keeps another command from committing the half-deleted copy.
-    let guard = match begin(home, share.origin, share, Vec::new()).await {
+    let guard = match begin(home, share.origin, share, Vec::new(), reporter).await {
         Err(SessionError::Refused(Refusal::Stale)) => None,
         pass => Some(Relocate::Copy(pass?)),
     };
@@ -243,7 +244,7 @@ impl<'a> Folder<'a> {
     async fn pass(&mut self, share: &ShareInfo, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
         let (home, guarded) = (self.home, self.linked.clone());
         let start = async {
-            let pass = begin(home, share.origin, share, guarded.iter().copied().collect()).await?;
+            let pass = begin(home, share.origin, share, guarded.iter().copied().collect(), reporter).await?;
             anyhow::Ok((pass, home.session.mark_now().await?))
         };
         let (started, copy) = tokio::join!(start, Box::pin(home.in_share(share.namespace, 0)));
@@ -297,10 +298,27 @@ async fn new_link(home: &Tree, share: &ShareInfo, top: &Attr) -> Result<NewInode
     Ok(NewInode { uid: top.uid, gid: top.gid, ..home.new_folder(share).await? })
 }
 
-async fn begin(home: &Tree, dir: Ino, share: &ShareInfo, linked: Vec<Ino>) -> Result<CopyPass, SessionError> {
+/// Waits while the server guards as many other moves as it can.
+async fn begin(
+    home: &Tree,
+    dir: Ino,
+    share: &ShareInfo,
+    linked: Vec<Ino>,
+    reporter: &dyn Reporter,
+) -> Result<CopyPass, SessionError> {
     let pass = CopyPass::new(dir, share.namespace, u64::from_le_bytes(proto::seal::random()));
-    home.session.request(Extension::CARRIER, Some(Extension::Relocate(Relocate::Begin { pass, linked }))).await?;
-    Ok(pass)
+    let begin = Extension::Relocate(Relocate::Begin { pass, linked });
+    for attempt in 0..MAX_WAIT.as_secs() {
+        match home.session.request(Extension::CARRIER, Some(begin.clone())).await {
+            Err(SessionError::Refused(Refusal::WouldBlock)) => {}
+            begun => return begun.map(|_| pass),
+        }
+        if attempt == 0 {
+            reporter.notice("waiting for one of your other `kfs share` commands to finish".to_owned());
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(SessionError::failed("your other `kfs share` commands are still running; repeat this one after them"))
 }
 
 async fn read_share(copy: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<Inventory> {

@@ -267,7 +267,7 @@ impl Transfer<'_> {
             self.job.reporter.notice(own_files::notice(path));
             return Ok(None);
         }
-        if self.options.dereference && node.facts().is_dir() {
+        if self.options.dereference && node.facts().is_dir() && !node.entry().is_some_and(Entry::is_virtual) {
             *ancestors = [&dir.ancestors[..], &[dir.node.identity()]].concat();
             let is_loop = ancestors.contains(&node.identity());
             ensure!(!is_loop, "cannot follow {}: it leads to a directory that contains it", shown(&*path));

@@ -2,11 +2,10 @@
 //!
 //! The walk reads the live tree. It omits the files that have changed since the move, which the feed reports itself.
 
-use super::{Feed, Select, WatchError, is_hidden, is_unclosed, join};
+use super::{Feed, Folders, WatchError, is_hidden, is_unclosed, join};
 use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError, Tree};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use kfs_client::Client;
 use proto::Ino;
 use proto::message::{ChangeKind, FeedCursor, FileKind};
 use std::collections::BTreeSet;
@@ -20,12 +19,19 @@ pub struct MovedTree {
     unlisted: Vec<(Bytes, Ino)>,
     later: Feed,
     changed: BTreeSet<Bytes>,
+    folders: Vec<Bytes>,
 }
 
 impl MovedTree {
-    pub fn new(client: Client, path: Bytes, dir: Ino, moved_at: FeedCursor) -> MovedTree {
-        let later = Feed { client, path: path.clone(), after: moved_at, select: Select::Finished, is_at_head: false };
-        MovedTree { unlisted: vec![(path, dir)], later, changed: BTreeSet::new() }
+    /// The walk of the directory that the change at `moved_at` in `feed` has moved to `path`.
+    pub fn after(feed: &Feed, path: Bytes, dir: Ino, moved_at: FeedCursor) -> MovedTree {
+        let later = feed.fork(path.clone(), moved_at);
+        MovedTree { unlisted: vec![(path, dir)], later, changed: BTreeSet::new(), folders: Vec::new() }
+    }
+
+    /// The shared folders that the walk has passed. Each needs its own walk.
+    pub(super) fn take_folders(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.folders)
     }
 
     pub fn is_done(&self) -> bool {
@@ -37,6 +43,7 @@ impl MovedTree {
         let first = self.unlisted.len().saturating_sub(LISTINGS_IN_FLIGHT);
         let listings = Vec::from_iter(self.unlisted[first..].iter().map(|(_, dir)| tree.entries(*dir)));
         let (listings, mut dirs, mut files) = (join_all(listings).await, Vec::new(), Vec::new());
+        let mut folders = Vec::new();
         for ((dir, _), listing) in self.unlisted[first..].iter().zip(listings) {
             if matches!(listing, Err(RemoteError::NotFound { .. })) {
                 continue;
@@ -45,13 +52,16 @@ impl MovedTree {
                 match attr.kind {
                     FileKind::Dir if enters(attr.ino) => dirs.push((join(dir, name.as_bytes()), attr.ino)),
                     FileKind::File => files.push((join(dir, name.as_bytes()), attr.ino)),
+                    FileKind::Symlink if attr.folder_of().is_some() && self.later.folders == Folders::Included => {
+                        folders.push(join(dir, name.as_bytes()));
+                    }
                     _ => {}
                 }
             }
         }
         let mut finished = Vec::new();
         for files in files.chunks(QUESTIONS_IN_FLIGHT) {
-            let questions = Vec::from_iter(files.iter().map(|(_, ino)| is_unclosed(&self.later.client, *ino)));
+            let questions = Vec::from_iter(files.iter().map(|(_, ino)| is_unclosed(tree.session.client(), *ino)));
             let answers = try_join_all(questions).await?;
             finished.extend(files.iter().zip(answers).filter(|(_, is_open)| !is_open).map(|(file, _)| file.0.clone()));
         }
@@ -61,6 +71,7 @@ impl MovedTree {
         finished.retain(|path| !self.changed.contains(path));
         self.unlisted.truncate(first);
         self.unlisted.extend(dirs);
+        self.folders.extend(folders);
         Ok(finished)
     }
 

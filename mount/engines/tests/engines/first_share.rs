@@ -7,13 +7,13 @@ use super::users::{User, grant_to_bob, replace};
 use anyhow::Result;
 use kfs_engines::history::original;
 use kfs_engines::remote::{Remote, Tree, join};
-use kfs_engines::report::Silent;
+use kfs_engines::report::{Reporter, Silent};
 use kfs_engines::shares::{folder, members};
 use proto::Name;
 use proto::message::{Op, Upload};
 use std::ffi::OsStr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 const FOREVER_MS: i64 = 1 << 32;
@@ -30,6 +30,31 @@ fn a_first_share_of_30_files_waits_only_for_dependent_steps() {
         assert_eq!(near.open("/t/a1/b2/29".as_ref()).await?.attr.size, 4000);
         Ok(())
     });
+}
+
+#[test]
+fn a_ninth_first_share_waits_for_a_running_one() {
+    struct Notices(Mutex<Vec<String>>);
+    impl Reporter for Notices {
+        fn notice(&self, text: String) {
+            self.0.lock().unwrap().push(text);
+        }
+    }
+    let run = async |dir: &Path| {
+        let cluster = Cluster::from_template(dir).await?;
+        let notices = Notices(Mutex::default());
+        let share = async |number: usize| {
+            let link = Link::new(Arc::clone(&cluster.log), Gate::default(), ROUND_TRIP_MS / 2);
+            let home = Remote::connect(cluster.login(User::Alice, link.connect())).await?;
+            let path = format!("/{number}");
+            home.mkdir(path.as_ref(), false, 0o755).await?;
+            replace(&home, format!("{path}/file").as_ref(), b"text").await?;
+            Box::pin(members::grant(&home, path.as_ref(), &grant_to_bob(dir), &notices)).await
+        };
+        futures_util::future::try_join_all((0..9).map(&share)).await?;
+        anyhow::Ok(notices.0.into_inner()?)
+    };
+    assert_eq!(simulate(0, run).unwrap(), ["waiting for one of your other `kfs share` commands to finish"]);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use super::tree_commands::within;
 use super::users::{User, grant_to_bob, replace};
 use anyhow::{Context, Result};
 use indicatif::ProgressBar;
+use kfs_client::Account;
 use kfs_engines::history::compare::{self, Pair};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::when::{Moment, version_id};
@@ -16,6 +17,7 @@ use kfs_engines::report::{Failures, Silent};
 use kfs_engines::shares::members;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, TargetMode, Uploaders, write_entry};
+use kfs_engines::watch::{Folders, Select, Watch};
 use proto::chunk::ValuePurpose;
 use proto::message::{AttrChange, FileKind, NewInode, Op, Owner, Upload};
 use std::ffi::OsStr;
@@ -47,7 +49,7 @@ fn walks_enter_a_folder_and_no_other_link() {
 }
 
 #[test]
-fn a_listing_opens_no_share() {
+fn many_shares_take_no_more_round_trips_than_one() {
     with_cluster(async |near, far, dir| {
         // Each share that is opened would add a round trip.
         const SHARES: usize = 20;
@@ -64,6 +66,14 @@ fn a_listing_opens_no_share() {
             described.iter().filter(|(_, attr)| (attr.kind, attr.mode) == (FileKind::Dir, 0o750)).count(),
             SHARES
         );
+
+        let listed = within(1, "df", far.session.account(Account::shares_with_usage)).await?;
+        assert_eq!(listed.iter().filter(|share| share.usage.is_some()).count(), SHARES + 1);
+        within(4, "watch", Watch::open(far, path("/"), None, Select::All, Folders::Included)).await?;
+        let shared = far.open_for_walk(path("/Shared/")).await?;
+        let (_, usage) = within(9, "du", Usage::by_directory(&shared, 0, &ProgressBar::hidden())).await?;
+        // Those that start each test are /Shared, its owner, and a share with a subdirectory.
+        assert_eq!(usage.directories, SHARES as u64 + 4);
         Ok(())
     });
 }

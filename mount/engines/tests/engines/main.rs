@@ -12,5 +12,6 @@ mod rsync;
 mod small_files;
 mod tree_commands;
 mod undelete;
+mod watches;
 
 use kfs_cluster::simulated::{self, cluster, link, trace, users};

@@ -25,6 +25,7 @@ const MAX_ACCOUNT_REQUEST_BYTES: usize = 4096;
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
 
 /// A running flush. Resolves once all changes are durable, or to the reason why they are not.
+pub type Measuring = Pin<Box<dyn Future<Output = serde_json::Value> + Send>>;
 pub type Flushing = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
 /// The operations that a mount offers on its control socket.
@@ -43,6 +44,11 @@ pub trait Controlled: Send + Sync + 'static {
     /// The part of the state that the account of a root mount may see.
     fn account_status(&self) -> serde_json::Value {
         serde_json::Value::Null
+    }
+
+    /// The space that the user's shares have left. Unlike the status, it comes from the server.
+    fn share_space(&self) -> Measuring {
+        Box::pin(async { serde_json::Value::Null })
     }
 
     /// Makes all changes durable within the timeout. Dropped if the caller hangs up.
@@ -143,6 +149,7 @@ fn answer(channel: Channel, is_account: bool, controlled: &dyn Controlled, runti
         let reply = match request {
             Request::Status if is_account => Reply::Status(controlled.account_status()),
             Request::Status => Reply::Status(controlled.status()),
+            Request::ShareSpace => Reply::Status(channel.wait_for(runtime, controlled.share_space(), || {})?),
             Request::Flush { timeout } => {
                 let flushing = if is_account { controlled.account_flush(timeout) } else { controlled.flush(timeout) };
                 Reply::Flushed(channel.wait_for(runtime, flushing, || {})?)

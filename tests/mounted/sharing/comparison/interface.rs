@@ -103,6 +103,7 @@ fn with_tools(op: &Op) -> Option<String> {
 
 /// `root` starts each path. The output of a command that changes the tree has version ids, and is not compared.
 fn with_commands(op: &Op, root: &str) -> Option<String> {
+    let local = if root == "/" { "$MOUNT" } else { "." };
     Some(match op {
         Op::Write { path, text } => format!("printf {text} | kfs put - {root}{path:?}"),
         Op::Mkdir { path } => format!("kfs mkdir {root}{path:?}"),
@@ -114,7 +115,10 @@ fn with_commands(op: &Op, root: &str) -> Option<String> {
         Op::Fetch { path, .. } => format!("kfs get -r {root}{path:?} $OUT"),
         Op::List { path } => format!(r#"kfs find {root}{path:?} --json | jq -r '"\(.path) \(.kind) \(.mode)"'"#),
         Op::Du { path } => format!("kfs du --json -d 9 {root}{path:?}"),
-        Op::Snapshot { name } => format!("kfs snapshot create {name} >&2"),
+        Op::Snapshot { name, dir } => format!("env -C {local}/{dir:?} kfs snapshot create {name} >&2"),
+        Op::Retention { days, dir } => {
+            format!("kfs history retention {days}d; env -C {local}/{dir:?} kfs history --json | jq .retention_ms")
+        }
         Op::FetchAt { path, at } => format!("kfs get -r --at {at} {root}{path:?} $OUT"),
         Op::Diff { path, at } => format!("kfs diff --at {at} {root}{path:?}"),
         Op::Restore { path, at, deletes } => {

@@ -57,8 +57,15 @@ pub enum Op {
     Du {
         path: PathBuf,
     },
+    /// The command runs in `dir`.
     Snapshot {
         name: String,
+        dir: PathBuf,
+    },
+    /// Sets the retention, and prints the one that applies in `dir`.
+    Retention {
+        days: usize,
+        dir: PathBuf,
     },
     FetchAt {
         path: PathBuf,
@@ -95,10 +102,11 @@ enum Choice {
     Diff,
     Restore { deletes: bool },
     Undelete,
+    Retention,
 }
 
 /// The generator draws without replacement, so that a short run has every kind.
-const DECK: [Choice; 23] = [
+const DECK: [Choice; 24] = [
     Choice::Write,
     Choice::Write,
     Choice::Mkdir,
@@ -122,6 +130,7 @@ const DECK: [Choice; 23] = [
     Choice::Restore { deletes: false },
     Choice::Restore { deletes: true },
     Choice::Undelete,
+    Choice::Retention,
 ];
 
 pub struct Generator {
@@ -146,6 +155,7 @@ impl Op {
             Op::List { .. } => "find",
             Op::Du { .. } => "du",
             Op::Snapshot { .. } => "snapshot",
+            Op::Retention { .. } => "retention",
             Op::Diff { .. } => "diff",
             Op::Restore { .. } => "restore",
             Op::Undelete { .. } => "undelete",
@@ -153,7 +163,7 @@ impl Op {
     }
 
     pub fn only_reads(&self) -> bool {
-        matches!(self.kind(), "get" | "find" | "du" | "snapshot" | "diff")
+        matches!(self.kind(), "get" | "find" | "du" | "snapshot" | "retention" | "diff")
     }
 
     /// Fills the local directory that a mirror reads.
@@ -187,7 +197,8 @@ impl fmt::Display for Op {
             Op::Move { from, to } => write!(f, "{from:?} {to:?}"),
             Op::Mirror { path, source } => write!(f, "{path:?} from {:?}", source.keys()),
             Op::Fetch { path, tool } => write!(f, "{path:?} ({tool:?})"),
-            Op::Snapshot { name } => write!(f, "{name}"),
+            Op::Snapshot { name, dir } => write!(f, "{name} in {dir:?}"),
+            Op::Retention { days, dir } => write!(f, "{days}d in {dir:?}"),
             Op::FetchAt { path, at } | Op::Diff { path, at } => write!(f, "{path:?} --at {at}"),
             Op::Restore { path, at, deletes } => {
                 write!(f, "{path:?} --at {at}{}", if *deletes { " --delete" } else { "" })
@@ -205,7 +216,8 @@ impl Generator {
     pub fn next_ops(&mut self, tree: &Tree, folders: &Folders) -> Vec<Op> {
         if self.deck.is_empty() {
             self.deck = DECK.to_vec();
-            return vec![self.snapshot(tree)];
+            let dir = self.dir(tree, folders);
+            return vec![self.snapshot(tree, dir)];
         }
         let choice = self.deck.swap_remove(self.rng.below(self.deck.len() as u64) as usize);
         // Another directory may allow the choice.
@@ -236,6 +248,7 @@ impl Generator {
             Choice::Fetch(tool) => Op::Fetch { path, tool },
             Choice::List => Op::List { path },
             Choice::Du => Op::Du { path },
+            Choice::Retention => Op::Retention { days: 31 + self.snapshots.len(), dir: path },
             Choice::FetchAt => Op::FetchAt { at: self.snapshot_with(&path)?, path },
             Choice::Diff => Op::Diff { at: self.snapshot_with(&path)?, path },
             Choice::Restore { deletes } => Op::Restore { at: self.snapshot_with(&path)?, path, deletes },
@@ -251,7 +264,7 @@ impl Generator {
     fn remove_and_undelete(&mut self, path: PathBuf, tree: &Tree, folders: &Folders) -> Vec<Op> {
         let inner = folders.iter().filter(|folder| folder.starts_with(&path) && **folder != path);
         let mut ops = Vec::from_iter(inner.chain([&path]).map(|dir| self.write(dir)));
-        ops.extend([self.snapshot(tree), Op::Remove { path: path.clone() }, Op::Undelete { path }]);
+        ops.extend([self.snapshot(tree, path.clone()), Op::Remove { path: path.clone() }, Op::Undelete { path }]);
         ops
     }
 
@@ -295,10 +308,10 @@ impl Generator {
         copy
     }
 
-    fn snapshot(&mut self, tree: &Tree) -> Op {
+    fn snapshot(&mut self, tree: &Tree, dir: PathBuf) -> Op {
         let name = format!("s{}", self.snapshots.len());
         self.snapshots.push((name.clone(), tree.keys().cloned().collect()));
-        Op::Snapshot { name }
+        Op::Snapshot { name, dir }
     }
 
     fn snapshot_with(&mut self, path: &PathBuf) -> Option<String> {

@@ -63,7 +63,7 @@ impl Tree {
     }
 
     async fn opened_shares(&self) -> Option<Vec<(ShareInfo, Session)>> {
-        let mut open = self.shares.sessions.lock().await.clone();
+        let mut open = self.shares.sessions();
         let shares = if open.is_empty() { Vec::new() } else { self.session.shares().await.ok()? };
         Some(
             shares

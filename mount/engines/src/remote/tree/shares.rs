@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 /// What a tree and its clones know of the user's shares.
 #[derive(Default)]
 pub struct OpenShares {
-    pub(super) sessions: tokio::sync::Mutex<BTreeMap<NamespaceId, Session>>,
+    sessions: Mutex<BTreeMap<NamespaceId, Arc<OnceCell<Session>>>>,
     has_started: AtomicBool,
     /// The visible shares of the last listing.
     listed: Mutex<Option<Arc<[ShareInfo]>>>,
@@ -29,6 +29,12 @@ pub struct OpenShares {
     changes: Mutex<Option<watch::Receiver<()>>>,
     /// Makes the many links of a walk wait for one listing.
     relisting: tokio::sync::Mutex<()>,
+}
+
+impl OpenShares {
+    pub(super) fn sessions(&self) -> BTreeMap<NamespaceId, Session> {
+        lock(&self.sessions).iter().filter_map(|(share, cell)| Some((*share, cell.get()?.clone()))).collect()
+    }
 }
 
 impl Tree {
@@ -255,12 +261,8 @@ impl Tree {
 
     /// A share, for paths whose first `depth` names lead to its root.
     pub async fn in_share(&self, share: NamespaceId, depth: usize) -> Result<Tree, SessionError> {
-        let mut open = self.shares.sessions.lock().await;
-        let session = match open.get(&share) {
-            Some(session) => session.clone(),
-            None => self.session.open_share(share).await?,
-        };
-        open.insert(share, session.clone());
+        let cell = Arc::clone(lock(&self.shares.sessions).entry(share).or_default());
+        let session = cell.get_or_try_init(|| self.session.open_share(share)).await?.clone();
         Ok(Tree { depth, ..Tree::live(session, Ino::root(share)) })
     }
 
@@ -271,8 +273,8 @@ impl Tree {
     }
 
     pub async fn close_shares(&self) {
-        let open = std::mem::take(&mut *self.shares.sessions.lock().await);
-        join_all(open.into_values().map(Session::close)).await;
+        let open = std::mem::take(&mut *lock(&self.shares.sessions));
+        join_all(open.values().filter_map(|cell| cell.get().cloned()).map(Session::close)).await;
     }
 
     /// The name under which the root lists the shares, if there are any.

@@ -40,7 +40,7 @@ pub async fn adopt(home: &Tree, path: &OsStr, share: &ShareInfo, reporter: &dyn 
         .notice(format!("replacing the files of {shared}; its earlier ones stay in its history as version {before}"));
     let unfinished = || format!("{shared} is incomplete (run `kfs share --adopt {}` again)", quoted(path));
     for _ in 0..MAX_PASSES {
-        let pass = begin(home, dir.ino, share, Vec::new()).await?;
+        let pass = begin(home, dir.ino, share, Vec::new(), reporter).await?;
         Fill::new(home, folder.mark, &folder.inventory, &copy, pass).run(reporter).await.with_context(unfinished)?;
         writers::wait(&home.session, &folder.inventory, reporter).await.with_context(unfinished)?;
         copy.call(path, Op::Session(SessionOp::Sync)).await?;
