@@ -122,6 +122,13 @@ impl FindArgs {
         Ok(())
     }
 
+    /// Whether a test selects by name, size or age.
+    pub fn picks_files(&self) -> bool {
+        let counts =
+            [self.name.len(), self.iname.len(), self.path.len(), self.size.len(), self.mtime.len(), self.mmin.len()];
+        counts.iter().any(|count| *count > 0) || self.newer.is_some() || self.empty
+    }
+
     pub async fn search(
         &self,
         tree: &Tree,

@@ -45,7 +45,7 @@ pub struct Location {
     intent: Intent,
     /// The command does not take a mount's files for the current ones, so the mount may have `at=`.
     allows_past_mount: bool,
-    /// The arguments at or below which the command deletes.
+    /// The arguments at or below which the command may delete everything.
     removed: Range<usize>,
     /// The target is spelled like a source, so it may repeat a path in the home directory.
     mirrors_home: bool,
@@ -151,7 +151,7 @@ impl Location {
         Location { mirrors_home: true, ..self }
     }
 
-    /// Names the arguments at or below which the command deletes.
+    /// Names the arguments at or below which the command may delete everything.
     pub fn removing(self, removed: Range<usize>) -> Location {
         Location { removed, ..self }
     }
@@ -249,19 +249,22 @@ impl Location {
     pub async fn check(&self, home: &Tree) -> Result<()> {
         if has_connection_flags(&self.access) {
             ambiguity::refuse_local(self.rooted(), self.intent).await?;
+        } else if self.intent != Intent::Read {
+            local_places::refuse_idle_working_dir(self)?;
         }
         if let Some(origin) = &self.origin {
             origin.check_account(home)?;
             ambiguity::refuse_remote(self, home).await?;
             if self.intent != Intent::Read {
                 ambiguity::refuse_two_logins(self, home)?;
+                ambiguity::refuse_local_beside_entrance(self)?;
                 ambiguity::refuse_whole_entrance(self, home)?;
                 renames::check(home, self.arguments.iter().filter(|it| it.is_local()).map(|it| it.given.as_path()))
                     .await?;
             }
         }
-        if !matches!(self.intent, Intent::Read | Intent::Change) {
-            local_places::refuse_copy(home, self.rooted(), self.mirrors_home).await?;
+        if self.intent != Intent::Read {
+            local_places::refuse_copy(self, home).await?;
         }
         Ok(())
     }
@@ -273,16 +276,26 @@ impl Location {
 
     /// Adds advice to a failure to reach the mount or synced folder that an argument enters.
     fn explain_entrance(&self, error: anyhow::Error) -> anyhow::Error {
-        match self.arguments.iter().find(|it| matches!(it.start, Start::Entrance(_))) {
-            Some(argument) => Advised::wrap(error, format!("for a remote path, write {}", url(&argument.given))),
-            None => error,
-        }
+        let Some(argument) = self.arguments.iter().find(|it| matches!(it.start, Start::Entrance(_))) else {
+            return error;
+        };
+        let advice = format!(
+            "to use your own login, write {} for that file, or {} for a remote path",
+            url(&argument.remote),
+            url(&argument.given)
+        );
+        Advised::wrap(error, advice)
     }
 }
 
 /// The path of a command that is given none: the working directory where relative paths start there, or else the root.
 pub fn default_path(access: &Access) -> OsString {
-    if !has_connection_flags(access) && is_inside() { "." } else { "/" }.into()
+    if has_connection_flags(access) { "/" } else { default_target() }.into()
+}
+
+/// With a connection flag, `.` is refused as ambiguous below the top of a mount or synced folder.
+pub fn default_target() -> &'static str {
+    if is_inside() || local_places::idle_mountpoint_here().is_some() { "." } else { "/" }
 }
 
 /// Whether the working directory is in a mount or synced folder.

@@ -142,11 +142,10 @@ pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()
         args.search(&tree, &starts, newer.first(), &spellings).await
     };
     let location = location.tuned(Config::for_metadata_only)?;
-    if args.delete {
-        connection::change(location.removing(0..starts.len()), work)
-    } else {
-        connection::read(location, work)
+    if !args.delete {
+        return connection::read(location, work);
     }
+    connection::change(if args.picks_files() { location } else { location.removing(0..starts.len()) }, work)
 }
 
 pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {

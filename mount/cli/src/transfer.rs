@@ -5,7 +5,7 @@ use super::failure::Usage;
 use super::own_files;
 use super::terminal::Terminal;
 use super::transfer_flags::{CopyFlags, Transfer};
-use crate::location::{Intent, Location, from_root, is_inside};
+use crate::location::{Intent, Location, default_target, from_root};
 use anyhow::{Context, Result, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::Access;
@@ -85,6 +85,8 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
     // If a local glob matches nothing, the target is the only path.
     let default = (!args.moves && Path::new(&args.paths[0]) != Path::new("/")).then(default_target);
     let (sources, to) = args.flags.copy.split(&args.paths, default)?;
+    let has_url = sources.iter().any(|source| strip_scheme(source).is_some());
+    ensure!(!has_url, Usage("the sources of `kfs put` are local; use `kfs get` or `kfs cp` for a remote file"));
     let location = locate_upload(&args.access, &args.flags, sources, to)?.with_any_login()?;
     let location = location.tuned(|config| config.for_upload(args.flags.certain_upload_bytes(sources)))?;
     let config = location.usable_config()?;
@@ -96,11 +98,6 @@ pub(super) fn put(args: &PutArgs) -> Result<()> {
         }
         upload(home, uploaders, &args.flags, sources, &remote[0], Some(args), config.as_ref()).await
     })
-}
-
-/// With a connection flag, `.` is refused as ambiguous below the top of a mount or synced folder.
-pub(super) fn default_target() -> &'static str {
-    if is_inside() { "." } else { "/" }
 }
 
 pub(super) fn locate_upload(access: &Access, flags: &Flags, sources: &[OsString], to: &OsStr) -> Result<Location> {
@@ -204,9 +201,11 @@ impl Flags {
     }
 }
 
-/// Whether the path starts like scp's `HOST:` or `USER@HOST:`.
+/// Whether the path starts like scp's `HOST:` or `USER@HOST:`, or like rclone's `kfs:`.
 pub(super) fn looks_like_address(path: &OsStr) -> bool {
-    let is_address = |head: &str| head.ends_with(':') || head.split_once('@').is_some_and(|(_, at)| at.contains(':'));
+    let is_address = |head: &str| {
+        head.ends_with(':') || head.starts_with("kfs:") || head.split_once('@').is_some_and(|(_, at)| at.contains(':'))
+    };
     strip_scheme(path).is_none() && path.to_string_lossy().split('/').next().is_some_and(is_address)
 }
 
@@ -229,6 +228,7 @@ async fn confirm_target(
         _ if looks_like_address(to) => {
             ("looks like an address", "choose the server with `kfs login`, and give only a path as the target")
         }
+        _ if local.starts_with("~") => ("starts with a ~ that the shell did not expand", "write it without quotes"),
         [source] if may_be_match && is_like(source.as_ref()) && local.symlink_metadata().is_ok() => {
             ("also exists locally", "to upload both, add a target directory such as /")
         }

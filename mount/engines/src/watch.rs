@@ -301,7 +301,7 @@ impl Watch {
                 }
                 pending
             }
-            Select::Finished if is_folder_end || is_hidden(&change.path) => Vec::new(),
+            Select::Finished if is_hidden(&change.path) => Vec::new(),
             Select::Finished => vec![rescan(if is_above(&change.path) { watched } else { &change.path })],
         })
     }

@@ -147,6 +147,12 @@ def test_shares(fs, guest, top):
         file.write(b"!")
     assert fs.cat(f"{top}/d/file") == b"two!"
 
+    run("kfs", "share", "--limit", "1MiB", top)
+    fs.pipe(f"{top}-large", bytes(2 << 20))
+    with pytest.raises(OSError, match="quota exceeded") as raised:
+        fs.mv(f"{top}-large", f"{top}/large")
+    assert (raised.value.errno, fs.exists(f"{top}-large")) == (errno.EDQUOT, True)
+
     run("kfs", "unshare", shared, "guest")
     with pytest.raises(FileNotFoundError):
         guest.cat(f"{shared}/d/file")

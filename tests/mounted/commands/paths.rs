@@ -111,6 +111,12 @@ fn a_path_with_two_meanings_changes_nothing() {
             fails 'is a mountpoint' kfs $command "$top"
         done
         ln -s "$top/only" link; fails 'symlink into one' kfs rm link; fails 'symlink into one' kfs mv link /moved
+        touch "$top/a.tmp" "$top/b.tmp"; kfs find "$top" -name a.tmp -delete; kfs rm -r --include '*.tmp' "$top"
+        for outside in . empty/ /tmp; do fails "but $outside is not" kfs mv "$top/only" $outside; done
+        ln -s "$PWD/empty" "$top/out"; fails 'leads out of its mount' kfs put new "$top/out/"; rm "$top/out"
+        fails 'looks like an address' kfs put new kfs:backup/; fails 'did not expand' kfs put new '~/files/'
+        fails 'sources of .kfs put. are local' kfs put kfs:///only .
+        test "$(kfs ls / | xargs)" = 'both only'
         kfs mkdir -p "kfs://$top"; kfs put new "kfs://$top/both"
         for command in cat rm 'put new' 'get -r --delete -t out' 'restore --at now'; do
             fails "two meanings.* kfs://$top/both .* kfs:///both" kfs $command "$top/both"
@@ -143,6 +149,14 @@ fn an_upload_builds_no_copy_of_a_local_path() {
             done
         done
         mkdir files/run; fails 'is in the local directory' kfs put -r --move "$PWD/files/run" "$PWD/files/run"
+        fails 'is in the local directory' kfs rm -f files/frame
+        (
+            cd files
+            for command in 'put ../run/frame' 'rm -r lab' 'history purge --yes' 'snapshot create s'; do
+                fails 'where nothing is mounted' kfs $command
+            done
+            kfs mkdir /absolute; kfs rm -r /absolute
+        )
         test "$(kfs find / | xargs)" = '/ /lab'; test -e run/frame
         cp -r run home; kfs put -rT ~/run ~/run; kfs put run/frame ~/later; kfs mkdir -p "kfs://$PWD/files""#;
     script(shared(), "unmounted", shared().dir(), body);

@@ -43,11 +43,13 @@ pub async fn purge_all(tree: &Tree, before: Option<Moment>, erasure: &Erasure) -
         None => None,
     };
     let mut shares = own_shares(tree).await?;
+    let mut files = if tree.root.namespace().is_share() { "this share" } else { "all your files" };
     if !shares.is_empty() && !erasure.covers_shares() {
+        files = "your files outside shared folders";
         kfs_base::errln!("kfs: your shared folders keep their history; add --with-shares to purge it too");
         shares.clear();
     }
-    confirm_purge(&describe_all(tree, &shares, mark).await?, erasure.yes).await?;
+    confirm_purge(&describe_all(tree, files, &shares, mark).await?, erasure.yes).await?;
     let mut purged = vec![purge_namespace(tree, mark).await?];
     let purge_share = async |_: &ShareInfo, share: &Tree| {
         let Some(mark) = mark else { return purge_namespace(share, None).await };
@@ -69,8 +71,7 @@ pub async fn purge_all(tree: &Tree, before: Option<Moment>, erasure: &Erasure) -
     )?)
 }
 
-async fn describe_all(tree: &Tree, shares: &[ShareInfo], before: Option<Mark>) -> Result<String> {
-    let files = if tree.root.namespace().is_share() { "this share" } else { "all your files" };
+async fn describe_all(tree: &Tree, files: &str, shares: &[ShareInfo], before: Option<Mark>) -> Result<String> {
     let range = before.map(|mark| format!(" before version {}", describe(&mark))).unwrap_or_default();
     let also =
         if shares.is_empty() { String::new() } else { format!(", also for the members of {}", name_shares(shares)) };

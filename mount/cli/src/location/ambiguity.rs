@@ -51,9 +51,10 @@ pub fn refuse_whole_entrance(location: &Location, home: &Tree) -> Result<()> {
         ensure!(
             !is_entrance || !argument.is_translated() && !location.has_other_login(home),
             "nothing was changed: {} is a mountpoint, a synced folder or a symlink into one; to delete or move the files \
-             behind it, write {}, with its login",
+             behind it, write {}{}",
             shown(&argument.given),
-            url(&argument.remote)
+            url(&argument.remote),
+            if location.has_other_login(home) { " and give the login of that mount or folder" } else { "" }
         );
     }
     Ok(())
@@ -69,6 +70,25 @@ pub fn refuse_two_logins(location: &Location, home: &Tree) -> Result<()> {
         shown(&local.given),
         shown(&remote.given)
     );
+    Ok(())
+}
+
+/// Refuses `kfs mv files/x .`. Where one path means what the shell means, another that the shell can resolve does not
+/// start at the root.
+pub fn refuse_local_beside_entrance(location: &Location) -> Result<()> {
+    let is_entering = |it: &&Argument| matches!(it.start, Start::Entrance(_)) && it.is_translated();
+    let is_local = |path: &&Path| path.is_relative() || path.parent().is_some() && path.symlink_metadata().is_ok();
+    if let Some(entering) = location.arguments.iter().find(is_entering)
+        && let Some(outside) = location.rooted().find(is_local)
+    {
+        bail!(
+            "nothing was changed: {} is in a mount or synced folder, but {} is not; use `kfs get` or `kfs put` for a \
+             local path, or for a remote path, write {}",
+            quoted(&entering.given),
+            quoted(outside),
+            url(outside)
+        );
+    }
     Ok(())
 }
 

@@ -99,6 +99,12 @@ impl Argument {
                 "{} leads out of this mount or synced folder; start a remote path with /",
                 shown(path)
             );
+            ensure!(
+                !passes_through_mount(mounts, path),
+                "{} leads out of its mount; for a remote path, write {}",
+                shown(path),
+                url(path)
+            );
             return Ok((remote, None));
         };
         ensure!(
@@ -131,6 +137,11 @@ fn with_automounts(mounts: Vec<MountEntry>, paths: &[OsString]) -> Vec<MountEntr
 fn lacks_first_name(path: &Path) -> bool {
     let first = PathBuf::from_iter(path.components().take(2));
     path.is_absolute() && (first.parent().is_none() || first.symlink_metadata().is_err())
+}
+
+fn passes_through_mount(mounts: &[MountEntry], path: &Path) -> bool {
+    let is_mountpoint = |dir: &Path| mountinfo::at(mounts, dir).is_some_and(|mount| mount.is_kfs());
+    std::path::absolute(path).is_ok_and(|path| path.ancestors().any(is_mountpoint))
 }
 
 /// The shortest start of `path` that leads into `origin`.

@@ -2,8 +2,8 @@
 //! mounted there.
 
 use super::argument::url;
-use super::from_root;
-use anyhow::{Result, ensure};
+use super::{Intent, Location, from_root};
+use anyhow::{Result, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_engines::remote::Tree;
 use kfs_sys::dir_list::DirList;
@@ -13,13 +13,15 @@ use std::path::{Path, PathBuf};
 
 /// For paths that start at the root: refuses one in the home directory, a mountpoint or a synced folder, unless the
 /// server has a directory of that name.
-pub async fn refuse_copy(home: &Tree, paths: impl Iterator<Item = &Path>, may_mirror_home: bool) -> Result<()> {
-    let mut paths = paths.peekable();
+pub async fn refuse_copy(location: &Location, home: &Tree) -> Result<()> {
+    let mut paths = location.rooted().peekable();
     if paths.peek().is_none() {
         return Ok(());
     }
-    let mut places = of_kfs();
-    if !may_mirror_home {
+    // A removal creates nothing, but `rm -f` must not report success for a mount that is down.
+    let is_removal = location.intent == Intent::Change;
+    let mut places = if is_removal { idle_mountpoints() } else { of_kfs() };
+    if !is_removal && !location.mirrors_home {
         places.extend(std::env::home_dir());
     }
     let mut named = BTreeMap::new();
@@ -44,16 +46,49 @@ pub async fn refuse_copy(home: &Tree, paths: impl Iterator<Item = &Path>, may_mi
     Ok(())
 }
 
+/// Refuses a relative path in the directory of a mount that is down. It would start at the root, and not at the mount's
+/// remote directory.
+pub fn refuse_idle_working_dir(location: &Location) -> Result<()> {
+    if let Some(path) = location.rooted().find(|path| path.is_relative())
+        && let Some(dir) = idle_mountpoint_here()
+    {
+        bail!(
+            "nothing was changed: the working directory is in the mountpoint {}, where nothing is mounted; mount it, \
+             change directory, or for a remote path, write {}",
+            shown(&dir),
+            url(path)
+        );
+    }
+    Ok(())
+}
+
 /// The present and earlier mountpoints and synced folders. It touches none of them.
 pub fn of_kfs() -> Vec<PathBuf> {
-    let mounts = mountinfo::read().unwrap_or_default();
-    let mut places = Vec::from_iter(mounts.into_iter().filter(|mount| mount.is_kfs()).map(|mount| mount.mountpoint));
-    places.extend(crate::autostart::fstab::mountpoints());
-    if let Some(state) = kfs_client::state_dir() {
-        places.extend(DirList::mountpoints(&state).dirs());
-        places.extend(DirList::synced_folders(&state).dirs());
-    }
+    let mut places = [live_mountpoints(), known_mountpoints()].concat();
+    places.extend(kfs_client::state_dir().iter().flat_map(|state| DirList::synced_folders(state).dirs()));
     places
+}
+
+/// The mountpoint at or above the working directory, if its mount is down.
+pub fn idle_mountpoint_here() -> Option<PathBuf> {
+    let here = std::env::current_dir().ok()?;
+    idle_mountpoints().into_iter().find(|dir| here.starts_with(dir))
+}
+
+fn idle_mountpoints() -> Vec<PathBuf> {
+    let live = live_mountpoints();
+    known_mountpoints().into_iter().filter(|dir| !live.contains(dir)).collect()
+}
+
+fn live_mountpoints() -> Vec<PathBuf> {
+    let mounts = mountinfo::read().unwrap_or_default();
+    mounts.into_iter().filter(|mount| mount.is_kfs()).map(|mount| mount.mountpoint).collect()
+}
+
+fn known_mountpoints() -> Vec<PathBuf> {
+    let mut dirs = crate::autostart::fstab::mountpoints();
+    dirs.extend(kfs_client::state_dir().iter().flat_map(|state| DirList::mountpoints(state).dirs()));
+    dirs
 }
 
 /// The innermost of `places` that `path` enters from outside, and the start of `path` that names it.

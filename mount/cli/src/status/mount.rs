@@ -164,7 +164,9 @@ fn full_share_line(ShareSpace { path, owner, usage, .. }: &ShareSpace) -> Option
     } else {
         return None;
     };
-    Some(format!("share {path}, which {owner} owns, is full: {lack}"))
+    Some(format!(
+        "share {path}, which {owner} owns, is full: {lack}; delete files, or let its owner raise `kfs share --limit`"
+    ))
 }
 
 fn is_full(total_bytes: u64, free_bytes: u64) -> bool {

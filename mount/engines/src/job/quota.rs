@@ -1,9 +1,9 @@
 //! Waits for the quota that one file of a restore needs.
 
 use super::{Place, Step};
-use crate::remote::RemoteError;
 use crate::remote::session::{Session, SessionError};
-use anyhow::{Error, Result, bail};
+use crate::remote::{Advised, RemoteError};
+use anyhow::{Error, Result};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use proto::message::{Op, Outcome, Refusal, Resource, SessionOp};
@@ -32,13 +32,13 @@ impl Wait {
             return Ok(());
         }
         let has_xattrs = step.input().node.entry().is_some_and(|entry| entry.attr.has_xattrs);
-        bail!(
-            "{}: quota exceeded; this file needs {} and one inode of free quota{}. Delete files or ask for a larger \
-             quota or share limit. If a mount or sync has just crashed, retry in a minute",
-            shown(&step.path),
+        let advice = format!(
+            "this file needs {} and one inode of free quota{}. Delete files or ask for a larger quota or share limit. \
+             If a mount or sync has just crashed, retry in a minute",
             BinaryBytes(bytes),
             if has_xattrs { ", and more for its extended attributes" } else { "" }
-        )
+        );
+        Err(Advised::wrap(RemoteError::Refused { path: shown(&step.path), refusal: Refusal::QuotaExceeded }, advice))
     }
 
     /// Asking for a reservation makes mounts return their unused ones.

@@ -117,7 +117,7 @@ fn a_watch_continues_when_its_path_is_shared_and_ends_when_that_is_given_away() 
         members::transfer(&site.alice, "/in".as_ref(), &grant_to_bob(site.dir), &Silent).await?;
         site.write("/in/foreign").await?;
         assert!(matches!(drain(&mut resumed).await, Err(WatchError::ShareMoved(_))));
-        assert_eq!(drain(&mut above).await?, [""; 0]);
+        assert_eq!(drain(&mut above).await?, ["Rescan /in"]);
         Ok(())
     });
 }
