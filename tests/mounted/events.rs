@@ -379,8 +379,9 @@ fn watch_prints_finished_files_and_resumes_inside_a_moved_directory() {
     for (cursor, first) in field(&lines, 0).iter().zip([0, 2]) {
         assert_eq!(field(&watch(&["--since", cursor]).until("/open"), 3), paths[first..]);
     }
-    user.run("kfs share in evwatch2", &[]);
-    live.sees(&["reset"]);
+    user.run("kfs share in evwatch2; login kfs put - /in/shared", &[]);
+    let lines = live.until("/in/shared");
+    assert!(lines.iter().all(|line| !line.contains("reset")), "{lines:?}");
 }
 
 #[test]

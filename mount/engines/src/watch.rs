@@ -286,6 +286,12 @@ impl Watch {
             _ if is_new_share && self.feed.folders == Folders::Included && self.has_walked => {
                 vec![rescan(if is_above(&change.path) { watched } else { &change.path })]
             }
+            // The feed did not cover the folder then, so it shows a symlink in place of the directory.
+            Select::All
+                if is_new_share && self.feed.folders == Folders::Included && change.file_kind != FileKind::Dir =>
+            {
+                Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change))
+            }
             _ if is_new_share && self.feed.folders == Folders::Included => Vec::new(),
             _ if is_new_share && is_above(&change.path) => vec![Pending::BecameShare],
             _ if is_folder_end && is_above(&change.path) => vec![Pending::FolderEnded(change.path.clone())],

@@ -2,9 +2,11 @@
 
 use super::script;
 use crate::{mounted, mounted_unprotected, shared};
+use harness::Scratch;
+use std::path::Path;
 
-/// `each_spelling TOP PARENT REMOTE` runs every command on a new directory in `TOP/PARENT`, whose remote path is `REMOTE`.
-/// It does so with each spelling of that directory. `TOP` is a mount or synced folder.
+/// `spelled TOP PARENT REMOTE` runs every command on a new directory in `TOP/PARENT`, whose remote path is `REMOTE`.
+/// It does so with one spelling of that directory. `TOP` is a mount or synced folder.
 const TABLE: &str = r#"
     scratch=$1; echo one >"$scratch/one"; echo two >"$scratch/two"
     is() { said=$("${@:2}"); test "$(xargs <<<"$said")" = "$1"; }
@@ -28,18 +30,26 @@ const TABLE: &str = r#"
         kfs find "$dir/sub" -type f -delete; is "$2/file" kfs find "$url" -type f
         more "$dir" "$url"
     }
-    each_spelling() {
+    spelled() {
         local top=$1 parent=$2 remote=$3
-        ln -s "$top/$parent" "$scratch/link"
-        cd "$top/$parent"; commands inside "$remote/inside"
-        cd "${top%/*}"; commands "${top##*/}/$parent/outside" "$remote/outside"
-        commands "$top/$parent/absolute" "$remote/absolute"
-        commands "$scratch/link/linked" "$remote/linked"
-        commands "$remote/plain" "$remote/plain"
-        commands "kfs://$remote/url" "$remote/url"
-        is 'absolute inside linked outside plain url' kfs ls "kfs://$remote"
+        case $spelling in
+        inside) cd "$top/$parent"; commands inside "$remote/inside" ;;
+        outside) cd "${top%/*}"; commands "${top##*/}/$parent/outside" "$remote/outside" ;;
+        absolute) cd /; commands "$top/$parent/absolute" "$remote/absolute" ;;
+        linked) cd /; ln -s "$top/$parent" "$scratch/link"; commands "$scratch/link/linked" "$remote/linked" ;;
+        plain) cd /; commands "$remote/plain" "$remote/plain" ;;
+        url) cd /; commands "kfs://$remote/url" "$remote/url" ;;
+        esac
+        says "^$spelling\$" kfs ls "kfs://$remote"
         fails 'no such' kfs ls "kfs://$top"
     }"#;
+
+/// Runs `body`, which calls `spelled`, once for each spelling.
+fn each_spelling(user: &str, dir: &Path, body: &str) {
+    for spelling in ["inside", "outside", "absolute", "linked", "plain", "url"] {
+        script(shared(), user, dir, &format!("spelling={spelling}\n{TABLE}\n{body}"));
+    }
+}
 
 #[test]
 fn all_spellings_are_alike_in_a_home() {
@@ -51,16 +61,8 @@ fn all_spellings_are_alike_in_a_home() {
             kfs share "$1" spell-guest; kfs rekey "$1"; kfs snapshot create s --share "$1"
             says ' s$' kfs snapshot list --share "$2"; kfs unshare "$1" spell-guest
         }
-        mkdir work; each_spelling "$PWD" work /work"#;
-    script(
-        shared(),
-        "spell-home",
-        mount.path(),
-        &format!(
-            "{TABLE}
-{body}"
-        ),
-    );
+        mkdir -p work; spelled "$PWD" work /work"#;
+    each_spelling("spell-home", mount.path(), body);
 }
 
 #[test]
@@ -70,35 +72,18 @@ fn all_spellings_are_alike_in_a_share() {
     script(shared(), "spell-owner", shared().dir(), "kfs mkdir /lab; kfs share /lab spell-member --rw");
     let body = r#"
         more() { fails 'only spell-owner' kfs unshare "$1" spell-member; }
-        top=$PWD; lab=Shared/spell-owner/lab; until test -d $lab; do sleep 0.1; done
-        each_spelling "$top" $lab /$lab; kfs leave "$top/$lab""#;
-    script(
-        shared(),
-        "spell-member",
-        mount.path(),
-        &format!(
-            "{TABLE}
-{body}"
-        ),
-    );
+        lab=Shared/spell-owner/lab; until test -d $lab; do sleep 0.1; done
+        spelled "$PWD" $lab /$lab"#;
+    each_spelling("spell-member", mount.path(), body);
+    script(shared(), "spell-member", mount.path(), r#"top=$PWD; cd /; kfs leave "$top/Shared/spell-owner/lab""#);
 }
 
 #[test]
 fn all_spellings_are_alike_in_a_synced_folder() {
     shared().user_add("spell-sync").unwrap();
-    let body = r#"
-        more() { :; }
-        mkdir -p "$1/docs/work"; kfs sync "$1/docs" --init /Documents --once
-        each_spelling "$1/docs" work /Documents/work"#;
-    script(
-        shared(),
-        "spell-sync",
-        shared().dir(),
-        &format!(
-            "{TABLE}
-{body}"
-        ),
-    );
+    let folder = Scratch::new("spelled");
+    script(shared(), "spell-sync", folder.path(), "mkdir -p docs/work; kfs sync docs --init /Documents --once");
+    each_spelling("spell-sync", folder.path(), r#"more() { :; }; spelled "$PWD/docs" work /Documents/work"#);
 }
 
 #[test]
@@ -113,7 +98,7 @@ fn a_path_with_two_meanings_changes_nothing() {
         ln -s "$top/only" link; fails 'symlink into one' kfs rm link; fails 'symlink into one' kfs mv link /moved
         touch "$top/a.tmp" "$top/b.tmp"; kfs find "$top" -name a.tmp -delete; kfs rm -r --include '*.tmp' "$top"
         for outside in . empty/ /tmp; do fails "but $outside is not" kfs mv "$top/only" $outside; done
-        ln -s "$PWD/empty" "$top/out"; fails 'leads out of its mount' kfs put new "$top/out/"; rm "$top/out"
+        ln -s "$PWD/empty" "$top/out"; fails 'leads out of its mount' kfs put new "$top/out/new"; rm "$top/out"
         fails 'looks like an address' kfs put new kfs:backup/; fails 'did not expand' kfs put new '~/files/'
         fails 'sources of .kfs put. are local' kfs put kfs:///only .
         test "$(kfs ls / | xargs)" = 'both only'

@@ -70,7 +70,7 @@ fn a_member_reads_a_shares_past_until_removed() {
     let [owner, member] = ["pastowner", "pastmember"].map(User::new);
     let body = r#"
         mkdir team; echo private > team/plan; kfs snapshot create home
-        echo one > team/plan; kfs share team pastmember; (cd team; kfs snapshot create s; echo two > plan)
+        echo one > team/plan; kfs share team pastmember; (cd team; kfs snapshot create s --share .; echo two > plan)
         cd "$1/Shared/pastowner/team"
         fails 'No such' ls .kfs-history/home
         test "$(ls -F ../.kfs-history/s) $(cat ../../.kfs-history/s/pastowner/team/plan)" = 'team@ one'

@@ -103,14 +103,16 @@ fn expect_only_new(world: &mut World, file: &Path) -> Result<()> {
 
 fn restore(world: &mut World, dir: &str) -> Result<()> {
     let (id, saved) = (alices_device(world, dir), below(&world.files, dir));
-    world.kfs(id, dir, &["snapshot", "create", "saved"]).finish()?;
+    // A member can restore only the share's own snapshots.
+    let scope: &[&str] = if dir == TEAM { &["--share", "."] } else { &[] };
+    world.kfs(id, dir, &[&["snapshot", "create", "saved"], scope].concat()).finish()?;
     for dir in [dir, PRIVATE[0]] {
         world.write(ALICE_MOUNT, &Path::new(dir).join("notes"), 100)?;
     }
     edits::burst(world)?;
     world.settle()?;
     kill_and_repeat(world, if dir == TEAM { BOB_FOLDER } else { id }, dir, &["restore", ".", "--at", "saved"])?;
-    world.kfs(id, dir, &["snapshot", "delete", "saved", "--yes"]).finish()?;
+    world.kfs(id, dir, &[&["snapshot", "delete", "saved", "--yes"], scope].concat()).finish()?;
     world.settle_within(Some(Path::new(dir)))?;
     let missing = Vec::from_iter(saved.iter().filter(|(path, content)| world.files.get(*path) != Some(content)));
     ensure!(missing.is_empty(), "not restored: {missing:?}");

@@ -204,7 +204,7 @@ fn refused_shares_are_explained_and_change_nothing() {
 fn locks_versions_watch_sync_and_file_commands_work_in_a_share() {
     let [owner, member] = ["teamowner", "teammember"].map(User::new);
     owner.run(
-        "mkdir team; echo one > team/doc; login kfs share /team teammember --rw; cd team; kfs snapshot create first",
+        "mkdir team; echo one > team/doc; login kfs share /team teammember --rw; cd team; kfs snapshot create first --share .",
         &[],
     );
     let body = r#"team=Shared/teamowner/team; theirs=$1/team

@@ -37,7 +37,7 @@ fn a_transfer_keeps_files_history_locks_and_paths() {
     eventually("the download", || old.sh("cat a/team/log") == "first\nmore\nmore\n");
     old.fails("unshare /s/team taker", "only taker");
     new.run(
-        "cd Shared/giver/team; grep first .kfs-history/before/plan; kfs snapshot delete before; kfs share . giver",
+        "cd Shared/giver/team; grep first .kfs-history/before/plan; kfs snapshot delete before --share .; kfs share . giver",
         &[],
     );
     assert!(old.output("shares").starts_with("/Shared/giver/team  read-only (owned by taker)  key "));
