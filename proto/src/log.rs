@@ -166,6 +166,11 @@ pub struct LinkStatus {
     /// The connections that were added for content, in each direction.
     pub extra_upload_connections: usize,
     pub extra_download_connections: usize,
+    /// The connections that were added for small files, which travel inside requests and replies.
+    #[serde(default)]
+    pub extra_request_connections: usize,
+    #[serde(default)]
+    pub extra_reply_connections: usize,
 }
 
 pub type Appended = Pin<Box<dyn Future<Output = Result<u64, LogError>> + Send>>;
@@ -199,7 +204,8 @@ pub trait Log: Send + Sync + 'static {
     /// Starts to connect for a [`Log::read_from`] of one partition that will follow soon. Does not wait.
     fn prepare_read(&self, _topic: Topic) {}
 
-    /// Announces that this much content will soon be appended to `chunks`, or read from `bulk`. Does not wait.
+    /// Announces that this much content will soon be appended to `chunks` or `requests`, or read from `bulk` or
+    /// `replies`. Does not wait.
     fn prepare_transfer(&self, _topic: Topic, _bytes: u64) {}
 
     /// Whether a client should connect for downloads before it needs one.

@@ -11,6 +11,7 @@ mod admin;
 mod assumptions;
 mod attr;
 mod author;
+mod batch;
 mod burst;
 mod delete;
 mod device_action;
@@ -33,6 +34,7 @@ mod rules;
 mod server;
 mod session;
 mod share;
+mod sieve;
 mod state_copy;
 mod upload;
 mod view;
@@ -46,6 +48,7 @@ pub use admin::{
 pub use assumptions::{Assumptions, Guard, Unchanged};
 pub use attr::{Attr, FileKind, Owner};
 pub use author::{Author, VersionAuthors};
+pub use batch::{Batch, BatchItem};
 pub use burst::Burst;
 pub use delete::Delete;
 pub use device_action::{ActionKind, DeviceAction};
@@ -70,6 +73,7 @@ pub use reply::{Listed, Listing, Outcome, Reply, StoredExtent};
 pub use server::{Activity, DiskSpace, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
 pub use share::{Folder, Member, Role, ShareChange, ShareInfo, ShareUsage, UserKey};
+pub use sieve::{Omitted, Sieve};
 pub use state_copy::{PinnedCheckpoint, Row, StateCopyPart, StateCopyReply, StateCopyRequest, Stored};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,
@@ -111,6 +115,10 @@ pub struct Request {
     /// From machine version 9, on a change that is not `local`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assumes: Option<Box<Assumptions>>,
+    /// From machine version 9: earlier requests travel over other connections. If this one overtakes them, the server
+    /// keeps it until they have arrived.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub may_be_early: bool,
 }
 
 impl Request {
@@ -129,6 +137,7 @@ impl Request {
             done_in: None,
             lender: None,
             assumes: None,
+            may_be_early: false,
         }
     }
 }
@@ -240,10 +249,15 @@ impl Op {
 
     /// The encoded size of the operation, without its payload.
     pub fn bytes(&self) -> usize {
-        let mut counter = ByteCounter(0);
-        rmp_serde::encode::write_named(&mut counter, self).expect("an operation has an encoding");
-        counter.0
+        encoded_bytes(self)
     }
+}
+
+/// The size of a value in a frame's body.
+pub fn encoded_bytes(value: &impl Serialize) -> usize {
+    let mut counter = ByteCounter(0);
+    rmp_serde::encode::write_named(&mut counter, value).expect("a message has an encoding");
+    counter.0
 }
 
 /// A writer that only counts bytes.

@@ -8,12 +8,15 @@
 //! The payload is only authenticated: it is an encrypted chunk (`chunk.rs`) or blob already. [`seal_blob`] encrypts
 //! small values outside a record's body.
 
+mod compressed;
+
 use crate::frame::{Frame, FrameError, HEADER_BYTES, Header, Kind, TAG_BYTES};
 use crate::ids::{Epoch, NamespaceId};
 use crate::log::{MAX_RECORD_BYTES, Topic};
 use crate::msgpack;
 pub use crate::random::random;
 use bytes::Bytes;
+pub use compressed::{open_reply, seal_compressed};
 use kfs_codec::cipher;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -20,6 +20,7 @@ mod durability;
 mod entry;
 mod grants;
 pub(super) mod incomplete;
+mod joined;
 mod lifecycle;
 mod liveness;
 mod locks;
@@ -100,6 +101,8 @@ pub(crate) enum Action<W> {
         frame: Bytes,
         journaled: Vec<Journaled>,
         is_resend: bool,
+        /// The frame may travel on another connection, in a record of its own.
+        is_unordered: bool,
     },
     /// The server did not execute these changes. The journal must record that before the reply is acknowledged. The
     /// server then forgets the reply, and a later mount would take the changes for applied.
@@ -229,6 +232,11 @@ impl<W: Waiter> Core<W> {
             // The renewal may now be due earlier. Setting the alarm to `now_ms` would wake the timer for each new file.
             self.alarm.wake_at(self.renewal_ms().max(now_ms));
         }
+    }
+
+    /// Sets the number of extra connections that carry requests.
+    pub(crate) fn set_request_connections(&mut self, count: usize) {
+        self.window.set_extra_connections(count);
     }
 
     pub(crate) fn is_reclaiming(&self) -> bool {

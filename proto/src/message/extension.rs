@@ -86,6 +86,8 @@ pub enum Extension {
     Publish(Box<super::Publish>),
     /// Modifier, from machine version 9: a small extended attribute may exceed the quota, as far as those of mounts may.
     Overdraft,
+    /// Wraps [`Extension::CARRIER`], from machine version 9: several operations. A batch of changes takes effect once.
+    Batch(super::Batch),
 }
 
 impl Extension {

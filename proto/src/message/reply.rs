@@ -6,6 +6,7 @@ use super::lock::{LockHolder, Locked};
 use super::quota::PerResource;
 use super::refusal::Refusal;
 use super::session::Ended;
+use super::sieve::Omitted;
 use super::view::Cursor;
 use crate::chunk::{ChunkName, SealedValue, WrappedKey};
 use crate::ids::{Ino, LogTime, Name, NotificationNo, Position, RequestNo, Time};
@@ -136,6 +137,23 @@ pub struct Listing {
     pub dir: Attr,
     pub entries: Vec<Listed>,
     pub end: bool,
+    /// Must be the last field, because checkpoints have no field names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<Box<Omitted>>,
+}
+
+impl Listing {
+    pub fn new(dir: Attr, entries: Vec<Listed>, end: bool) -> Listing {
+        Listing { dir, entries, end, omitted: None }
+    }
+
+    /// Where the next page starts. `None` if this page is empty.
+    pub fn last(&self) -> Option<Cursor> {
+        match &self.omitted {
+            Some(omitted) => Some(omitted.last.clone()),
+            None => self.entries.last().map(Listed::cursor),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

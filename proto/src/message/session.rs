@@ -18,6 +18,9 @@ pub struct Open {
     /// From machine version 8: reads may follow at once. The client ignores the root's attributes in the reply.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_eager: bool,
+    /// From machine version 9: the client reads [compressed](crate::seal::seal_compressed) replies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_compression: bool,
 }
 
 impl Open {

@@ -1,7 +1,9 @@
 //! Metadata reads. Each sees the namespace's state at its own position in the log.
 
+use super::Sieve;
 use crate::ids::{Ino, Name};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum View {
@@ -50,6 +52,16 @@ pub enum View {
     },
     /// [`View::Extents`] without content or leases, for comparing files. From machine version 8.
     Layout { ino: Ino, from: u64, limit: u32 },
+    /// [`View::Readdir`] without leases, for jobs. From machine version 9.
+    Scan {
+        dir: Ino,
+        after: Option<Cursor>,
+        /// Only names with these hashes, so that the parts of a large directory can be listed at once.
+        hashes: Range<u64>,
+        /// The maximum number of entries, those that the sieve leaves out included.
+        limit: u32,
+        sieve: Option<Box<Sieve>>,
+    },
 }
 
 /// A position in a listing. Entries are ordered by the hash of their name and then by name, so a cursor stays valid

@@ -4,6 +4,7 @@
 //! that cannot be decoded stops this server, because skipping it would let replicas diverge.
 
 mod accounts;
+mod batch;
 mod execute;
 mod request;
 mod server;
@@ -16,12 +17,12 @@ use super::rows::Transaction;
 use super::sessions::open_ticket;
 use super::{Machine, migrate};
 use bytes::Bytes;
-use proto::Position;
 use proto::frame::{self, Frame, Kind};
 use proto::log::Topic;
 use proto::message::{Open, Refusal, ServerBody};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
+use proto::{Position, SessionId};
 use serde::de::DeserializeOwned;
 
 impl Machine {
@@ -43,12 +44,22 @@ impl Machine {
             Ok(frames) if frames.len() == 1 || frames[0].header().kind != Kind::Open || self.accepts_eager() => frames,
             _ => return Ok(self.skip(kv, at, "malformed")),
         };
-        let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
-        for (number, frame) in (0..=u8::MAX).zip(&frames) {
+        let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead, early: Vec::new() };
+        let sender = SessionId(frames[0].header().sender);
+        let mut own = frames.into_iter();
+        for number in 0..=u8::MAX {
+            let frame = match own.next() {
+                Some(frame) => frame,
+                None => {
+                    let Some(frame) = self.clients.sessions.take_early(sender) else { break };
+                    applied.early.push(frame.clone());
+                    frame
+                }
+            };
             let at = at.of_frame(if planted(Bug::FramesShareAPlace) { 0 } else { number });
             // Only server records and session opens can fail here. Both come first in their record, so none is half
             // applied.
-            let Applied { effects, skipped, urgency } = self.apply_frame(kv, at, append_time_ms, frame)?;
+            let Applied { effects, skipped, urgency, .. } = self.apply_frame(kv, at, append_time_ms, &frame)?;
             applied.effects.extend(effects);
             applied.skipped = applied.skipped.or(skipped);
             applied.urgency = applied.urgency.max(urgency);
@@ -95,7 +106,7 @@ impl Machine {
                 let urgency = txn.results.urgency;
                 let (hash, effects) = txn.finish();
                 self.cluster.mark_applied(at, hash);
-                Ok(Applied { effects, skipped: None, urgency })
+                Ok(Applied { effects, skipped: None, urgency, early: Vec::new() })
             }
             Err(Stop::Skip(why)) => {
                 drop(txn);
@@ -115,7 +126,7 @@ impl Machine {
     fn skip(&mut self, kv: &mut dyn Kv, at: Position, why: &'static str) -> Applied {
         let (hash, _) = Transaction::new(kv, &self.cluster.hash(), at, self.cluster.now()).finish();
         self.cluster.mark_applied(at, hash);
-        Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited }
+        Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited, early: Vec::new() }
     }
 
     fn context(&self, direction: Direction) -> Context {

@@ -6,9 +6,9 @@
 use super::features::{has_assumptions, has_lenders, is_understood};
 use bytes::Bytes;
 use proto::message::{
-    AccountRequest, Acked, Assumptions, BatchedChange, Burst, CopyPass, Expected, Extension, FeedRequest,
-    HistoryRequest, InitialContent, Lock, Mark, NewContent, Op, Outcome, Overwrite, Owner, PathLookup, Preflight,
-    Publish, Refusal, Relocate, RenameHow, Request, Response, Upload, View,
+    AccountRequest, Acked, Assumptions, Batch, BatchItem, BatchedChange, Burst, CopyPass, Expected, Extension,
+    FeedRequest, HistoryRequest, InitialContent, Lock, Mark, NewContent, Op, Outcome, Overwrite, Owner, PathLookup,
+    Preflight, Publish, Refusal, Relocate, RenameHow, Request, Response, Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -27,6 +27,7 @@ pub enum Command {
     Account(Box<AccountRequest>),
     /// Completes once other sessions have sent what they completed locally.
     Barrier,
+    Batch(Vec<BatchItem>),
     BeginRelocation {
         pass: CopyPass,
         linked: Vec<Ino>,
@@ -78,6 +79,7 @@ pub struct DecodedRequest {
     pub done_in: Option<SessionId>,
     pub lender: Option<SessionId>,
     pub assumes: Option<Box<Assumptions>>,
+    pub may_be_early: bool,
 }
 
 /// A client's request with its payload, timestamps and log position, ready to execute or queue.
@@ -259,12 +261,15 @@ impl DecodedRequest {
         if !is_understood(&request, extension.as_ref(), version) {
             return Err(Refusal::NotUnderstood);
         }
-        let Request { op, acked, time, local, then, seen, done_in, lender, assumes } = request;
+        let Request { op, acked, time, local, then, seen, done_in, lender, assumes, may_be_early } = request;
         let command = Command::from_wire(op, extension)?;
         if local && !matches!(command, Command::Op(_, None | Some(Modifier::Reserved))) {
             return Err(Refusal::Invalid);
         }
-        let only_reads = matches!(command, Command::Barrier | Command::Op(Op::View(_), None | Some(Modifier::Path(_))));
+        let only_reads = matches!(
+            command,
+            Command::Barrier | Command::Batch(_) | Command::Op(Op::View(_), None | Some(Modifier::Path(_)))
+        );
         let lender = lender.filter(|_| only_reads && has_lenders(version));
         let assumes = if has_assumptions(version) { assumes } else { None };
         if let Some(assumes) = &assumes {
@@ -273,7 +278,7 @@ impl DecodedRequest {
                 return Err(Refusal::Invalid);
             }
         }
-        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in, lender, assumes })
+        Ok(DecodedRequest { command, acked, time, local, then, seen, done_in, lender, assumes, may_be_early })
     }
 }
 
@@ -332,6 +337,7 @@ impl Command {
         Ok(match call {
             Extension::Account(request) => Command::Account(request),
             Extension::Barrier => Command::Barrier,
+            Extension::Batch(batch) => Command::Batch(batch.items().ok_or(Refusal::Invalid)?),
             Extension::Relocate(Relocate::Begin { pass, linked }) => Command::BeginRelocation { pass, linked },
             Extension::Burst(step) => Command::Burst(step),
             Extension::Feed(request) => Command::Feed(request),
@@ -351,6 +357,7 @@ impl Command {
             Command::Past { view: PastView::Path(path), .. } => Extension::Path(path),
             Command::Account(request) => Extension::Account(request),
             Command::Barrier => Extension::Barrier,
+            Command::Batch(items) => Extension::Batch(Batch::new(&items)),
             Command::BeginRelocation { pass, linked } => Extension::Relocate(Relocate::Begin { pass, linked }),
             Command::Burst(step) => Extension::Burst(step),
             Command::Feed(request) => Extension::Feed(request),

@@ -15,7 +15,7 @@ use super::quota::{Quotas, QuotasState};
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
 use super::rows::Shared;
 use super::sessions::{
-    Access, HeldReply, RecentlyEnded, Session, SessionAuthors, Sessions, SessionsState, UnseenFiles,
+    Access, EarlyFrames, HeldReply, RecentlyEnded, Session, SessionAuthors, Sessions, SessionsState, UnseenFiles,
 };
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
@@ -119,6 +119,9 @@ pub(super) struct MemoryStateV3 {
     /// The namespace at which the round-robin cleanup continues.
     #[serde(rename = "cleanup_turn")]
     pub cleanup_cursor: NamespaceId,
+    /// Empty before machine version 9.
+    #[serde(skip_serializing_if = "EarlyFrames::is_empty")]
+    pub early: EarlyFrames,
 }
 
 impl Machine {
@@ -162,6 +165,7 @@ impl Machine {
                     contended: live.contended,
                     access: live.v2.access,
                     authors: live.v3.authors,
+                    early: live.v3.early,
                 }),
                 queue: Queue::restore(QueueState {
                     queued: live.queued,
@@ -247,6 +251,7 @@ impl Machine {
             },
             v3: MemoryStateV3 {
                 authors: sessions.authors,
+                early: sessions.early,
                 holds: retention.holds,
                 preflights: self.preflights.clone(),
                 gaps: retention.gaps,

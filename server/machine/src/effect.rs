@@ -6,9 +6,12 @@
 use super::kv::ROW_CAPACITY_BYTES;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
+use proto::frame::Frame;
 use proto::message::{AdminReply, Attr, NotificationBody, Outcome, Refusal, Reply, ServerRecord};
 use proto::seal::Key;
 use proto::{Epoch, NamespaceId, NotificationNo, Position, RequestNo, RunId, ServerId, SessionId};
+
+const ITEM_BYTES: usize = 256;
 
 /// The reason why a record takes no effect.
 pub(super) enum Stop {
@@ -116,6 +119,7 @@ pub struct Peer {
     pub key: Key,
     pub replies_partition: u32,
     pub bulk_partition: u32,
+    pub accepts_compression: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +141,8 @@ pub struct Applied {
     pub skipped: Option<&'static str>,
     /// The highest urgency among the record's frames.
     pub urgency: Urgency,
+    /// The frames of earlier records that had waited for this one, and were applied after it.
+    pub early: Vec<Frame>,
 }
 
 /// How soon the client needs its reply, judging by the request. This is not part of the replicated state.
@@ -183,18 +189,8 @@ pub enum NotApplied {
 impl Effect {
     /// The approximate size of the effect in memory, in bytes.
     pub fn weight(&self) -> usize {
-        const ITEM_BYTES: usize = 256;
-        let answer = |answer: &Reply| match &answer.result {
-            Ok(Outcome::Listing(listing)) => listing.entries.len() * ITEM_BYTES,
-            Ok(Outcome::Listings { listings, .. }) => {
-                listings.iter().map(|listing| (1 + listing.entries.len()) * ITEM_BYTES).sum()
-            }
-            Ok(Outcome::Fingerprints { fingerprints, .. }) => size_of_val(&fingerprints[..]),
-            Ok(Outcome::Extents { extents, .. }) => extents.len() * ITEM_BYTES,
-            result => result_bytes(result) as usize,
-        };
         match self {
-            Effect::Answer { answer: given, payload, .. } => ITEM_BYTES + answer(given) + payload.len(),
+            Effect::Answer { answer: given, payload, .. } => ITEM_BYTES + result_weight(&given.result) + payload.len(),
             Effect::Push { body, .. } => match &body.push {
                 proto::message::Notification::Invalidate(leases) => ITEM_BYTES + leases.len() * 16,
                 proto::message::Notification::Accessed(inodes) => ITEM_BYTES + inodes.len() * 24,
@@ -270,6 +266,20 @@ impl Effect {
                 hasher.update(&server.0);
             }
         }
+    }
+}
+
+/// The approximate size of a result in memory.
+fn result_weight(result: &Result<Outcome, Refusal>) -> usize {
+    match result {
+        Ok(Outcome::Each(results)) => results.iter().map(result_weight).sum(),
+        Ok(Outcome::Listing(listing)) => listing.entries.len() * ITEM_BYTES,
+        Ok(Outcome::Listings { listings, .. }) => {
+            listings.iter().map(|listing| (1 + listing.entries.len()) * ITEM_BYTES).sum()
+        }
+        Ok(Outcome::Fingerprints { fingerprints, .. }) => size_of_val(&fingerprints[..]),
+        Ok(Outcome::Extents { extents, .. }) => extents.len() * ITEM_BYTES,
+        result => result_bytes(result) as usize,
     }
 }
 

@@ -129,6 +129,8 @@ pub enum Feature {
     FolderFeeds,
     /// A move into a share waits for the running ones, instead of cancelling one.
     QueuedRelocations,
+    /// Batches, sieved listings, compressed replies, and requests that overtake others.
+    LargeJobs,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -170,7 +172,7 @@ impl Feature {
             | Self::PrivateHomes
             | Self::EqualAllowances => 8,
             Self::Publishing | Self::Layouts | Self::EagerSessions | Self::Turns => 8,
-            Self::Assumptions | Self::Overdrafts => 9,
+            Self::Assumptions | Self::Overdrafts | Self::LargeJobs => 9,
             Self::InheritedRetention | Self::FolderFeeds | Self::QueuedRelocations => 9,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
@@ -192,6 +194,7 @@ pub fn is_understood(request: &Request, extension: Option<&Extension>, version: 
     let mut ops = std::iter::once(&request.op).chain(request.then.iter().map(|later| &later.op));
     let is_known = |op: &Op| match op {
         Op::View(View::Layout { .. }) => Feature::Layouts.is_in(version),
+        Op::View(View::Scan { .. }) => Feature::LargeJobs.is_in(version),
         Op::Session(SessionOp::Quit) => Feature::EagerSessions.is_in(version),
         _ => true,
     };
@@ -222,6 +225,7 @@ fn first_version_with(extension: &Extension) -> u32 {
         Extension::Folder(_) => Feature::Folders.since(),
         Extension::Publish(_) => Feature::Publishing.since(),
         Extension::Overdraft => Feature::Overdrafts.since(),
+        Extension::Batch(_) => Feature::LargeJobs.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         Extension::Path(_) => Feature::PathLookups.since(),
         _ => Feature::Extensions.since(),

@@ -8,6 +8,7 @@
 //! Other components can read a live [`Session`], but never get a mutable reference to one.
 
 mod delegations;
+mod early;
 mod ended;
 mod leases;
 mod replay;
@@ -17,6 +18,7 @@ mod rights;
 mod unseen_files;
 
 pub(super) use delegations::{Acceptance, Delegations};
+pub(super) use early::EarlyFrames;
 pub(super) use ended::{
     EndedRow, MAX_ENDED, MAX_INHERITED_OPEN_FILES, MAX_RESULTS_BYTES, RecentlyEnded, ReplayFailures, bound_results,
     ended_key, forget_old_results, forget_results, user_of_ended,
@@ -84,6 +86,7 @@ pub struct SessionsState {
     /// The rights of the sessions that opened after the upgrade to version 2.
     pub access: BTreeMap<SessionId, Access>,
     pub authors: SessionAuthors,
+    pub early: EarlyFrames,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -187,6 +190,12 @@ impl Sessions {
 
     pub fn retained(&self) -> &RetainedBytes {
         &self.retained
+    }
+
+    /// The recipient of a reply that may be large.
+    pub fn reader(&self, id: SessionId) -> Option<Peer> {
+        let accepts_compression = self.state.access.get(&id).is_some_and(|access| access.accepts_compression);
+        Some(Peer { accepts_compression, ..self.state.live.get(&id)?.peer(id) })
     }
 
     /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
@@ -306,6 +315,7 @@ impl Session {
             key: self.key.clone(),
             replies_partition: self.replies_partition,
             bulk_partition: self.bulk_partition,
+            accepts_compression: false,
         }
     }
 

@@ -4,6 +4,7 @@
 mod accessed;
 mod acl;
 mod audit;
+mod batch;
 mod delegation;
 mod delete;
 mod displaced;
@@ -248,8 +249,12 @@ impl World {
             number: 0,
         };
         let sealed = seal_ticket(&self.secrets, ticket).expect("small");
-        let body =
-            Open { predecessors: predecessors.to_vec(), delegable: ticket.session.0[0] >= DELEGABLE, is_eager: false };
+        let body = Open {
+            predecessors: predecessors.to_vec(),
+            delegable: ticket.session.0[0] >= DELEGABLE,
+            is_eager: false,
+            accepts_compression: false,
+        };
         seal(&ticket.key, &head, &to_server(), &body, &sealed).expect("small").record
     }
 

@@ -14,8 +14,8 @@ use kfs_machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
-use proto::message::{NotificationBody, Open, Reply, Request, ServerBody, Ticket, UserName};
-use proto::seal::{Context, Direction, Key, SealError, open};
+use proto::message::{NotificationBody, Open, Request, ServerBody, Ticket, UserName};
+use proto::seal::{Context, Direction, Key, SealError, open, open_reply};
 use proto::{NamespaceId, SessionId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -205,11 +205,9 @@ impl Trace {
                 };
                 let description = match decrypt::<Request>(&known.key, frame, partition, Direction::ToServer) {
                     Ok(request) => Description::request(&request),
-                    Err(error) => {
-                        vec![Description::envelope(
-                            &decrypt(&known.key, frame, partition, Direction::ToServer).or(Err(error))?,
-                        )]
-                    }
+                    Err(error) => Description::extended(
+                        &decrypt(&known.key, frame, partition, Direction::ToServer).or(Err(error))?,
+                    ),
                 };
                 user.clone_from(&known.user);
                 Ok(description)
@@ -241,8 +239,8 @@ impl Trace {
                 let of_number = (session, header.number, [0; 32])..=(session, header.number, [0xff; 32]);
                 let requests = self.requests.known.range(of_number).map(|((_, _, hash), ())| *hash);
                 requests
-                    .filter_map(|hash| open::<Reply>(&key, frame, &context(Some(hash))).ok())
-                    .map(|opened| Description::answer(&opened.body))
+                    .filter_map(|hash| open_reply(&key, frame, &context(Some(hash))).ok())
+                    .map(|reply| Description::answer(&reply))
                     .next()
                     .ok_or_else(|| "reply to an unknown request".to_owned())
             }

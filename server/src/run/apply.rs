@@ -465,7 +465,7 @@ impl Apply {
             self.state.fitness.note_foreign_record(now);
         }
         let traffic = &self.sessions.traffic;
-        durability::add_reports(partition, &self.packs, traffic, &record.value, &mut applied.effects, now)?;
+        durability::add_reports(partition, &self.packs, traffic, &record.value, &mut applied, now)?;
         if let Some(header) = header.as_ref().filter(|header| header.kind == Kind::Request && applied.skipped.is_none())
         {
             traffic.add(SessionId(header.sender), Flow::Up, record.value.len(), now);

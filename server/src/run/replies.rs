@@ -13,7 +13,7 @@ use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, Topic};
 use proto::message::{NotificationBody, Refusal, Reply, Response};
-use proto::seal::{Context, Direction, Head, Key, seal};
+use proto::seal::{Context, Direction, Head, Key, SealError, Sealed, seal, seal_compressed};
 use proto::{Epoch, NamespaceId, NotificationNo, Position, RequestNo, RunId, SessionId};
 use serde::Serialize;
 use std::sync::Arc;
@@ -79,7 +79,11 @@ impl ReplySender {
     ) -> usize {
         let head = Head { kind: Kind::Answer, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
         let payload = Response::encrypt_payload(&to.key, reply, payload.clone());
-        self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload)
+        if !to.accepts_compression {
+            return self.send(&to.key, &head, to.replies_partition, Some(request), reply, &payload);
+        }
+        let context = to_client(to.replies_partition, Some(request));
+        self.add(&head, to.replies_partition, seal_compressed(&to.key, &head, &context, reply, &payload))
     }
 
     pub fn notify(&mut self, epoch: Epoch, to: &Peer, number: NotificationNo, body: &NotificationBody) {
@@ -171,8 +175,11 @@ impl ReplySender {
         body: &T,
         payload: &[u8],
     ) -> usize {
-        let context = Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
-        let frame = match seal(key, head, &context, body, payload) {
+        self.add(head, partition, seal(key, head, &to_client(partition, answers), body, payload))
+    }
+
+    fn add(&mut self, head: &Head, partition: u32, sealed: Result<Sealed, SealError>) -> usize {
+        let frame = match sealed {
             Ok(sealed) => sealed.record,
             // The state machine keeps replies within the record size, so this is a bug. The client gets no reply.
             Err(error) => {
@@ -190,4 +197,8 @@ impl ReplySender {
         self.batch.frames.push(frame);
         bytes
     }
+}
+
+fn to_client(partition: u32, answers: Option<[u8; 32]>) -> Context {
+    Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers }
 }

@@ -220,7 +220,12 @@ impl Client {
         let mut client = Client { log: log.clone(), done, key, replies, bulk, number: 0 };
         let ticket = client.done.ticket.clone();
         let reply = client
-            .send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false, is_eager: false }, &ticket)
+            .send(
+                Kind::Open,
+                0,
+                &Open { predecessors: Vec::new(), delegable: false, is_eager: false, accepts_compression: false },
+                &ticket,
+            )
             .await;
         assert!(matches!(reply.result, Ok(Outcome::Opened { .. })), "{reply:?}");
         client

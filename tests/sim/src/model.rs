@@ -272,7 +272,7 @@ impl Model {
     }
 
     /// Compares a complete listing with the model. Partial listings are not checked.
-    fn lists(&self, Listing { dir, entries, end }: &Listing) -> Result<(), String> {
+    fn lists(&self, Listing { dir, entries, end, .. }: &Listing) -> Result<(), String> {
         if !end {
             return Ok(());
         }

@@ -196,7 +196,12 @@ impl World {
             gid: 0,
         };
         let ticket = seal_ticket(&world.cluster, &ticket)?;
-        world.send(Kind::Open, 0, &Open { predecessors: Vec::new(), delegable: false, is_eager: false }, &ticket)?;
+        world.send(
+            Kind::Open,
+            0,
+            &Open { predecessors: Vec::new(), delegable: false, is_eager: false, accepts_compression: false },
+            &ticket,
+        )?;
         Ok(world)
     }
 

@@ -20,7 +20,7 @@ use kfs_kafka::connection::Backoff;
 use proto::frame::{Frame, Kind, frames};
 use proto::log::{Consumer, LogError, Record, Sink, Start, Topic};
 use proto::message::{NotificationBody, Refusal, Reply, Response, ShareInfo};
-use proto::seal::{Context, Direction, Opened, open};
+use proto::seal::{Context, Direction, Opened, open, open_reply};
 use proto::{NotificationNo, RequestNo, SessionId, inline, task};
 pub use routes::Tap;
 use routes::{Route, Routes};
@@ -131,8 +131,8 @@ impl Inbox {
             Kind::Answer => {
                 let hash = awaited?;
                 let context = context(Some(hash));
-                let reply = match open::<Reply>(&link.key, frame, &context) {
-                    Ok(Opened { body, .. }) => body,
+                let reply = match open_reply(&link.key, frame, &context) {
+                    Ok(reply) => reply,
                     Err(error) => self.decrypt_session_end(link, frame, &context).or_else(|| {
                         self.context.skip_invalid_record(&error);
                         None

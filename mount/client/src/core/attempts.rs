@@ -3,7 +3,7 @@
 //! The log can lose the record that ended a session, and that session can then execute a request after all. So a
 //! change counts as unapplied only if every one of its attempts is.
 
-use proto::message::{Ended, Reply};
+use proto::message::{Ended, Outcome, Refusal, Reply};
 use proto::{RequestNo, SessionId};
 
 /// The attempts remembered per change. An older one matters only if a tail loss spans more sessions than this.
@@ -13,7 +13,11 @@ pub(crate) type Attempt = (SessionId, RequestNo);
 
 /// The last attempt of each session, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Attempts(Vec<Attempt>);
+pub(crate) struct Attempts {
+    all: Vec<Attempt>,
+    /// The attempt that was a batch, and the change's index in it.
+    joined: Option<(Attempt, usize)>,
+}
 
 /// Whether a change was executed, according to the reply to an open.
 pub(crate) enum Fate<'a> {
@@ -25,18 +29,41 @@ pub(crate) enum Fate<'a> {
 impl Attempts {
     pub fn add(&mut self, attempt: Attempt) {
         self.withdraw(attempt.0);
-        if self.0.len() == MAX_ATTEMPTS {
-            self.0.remove(0);
+        if self.all.len() == MAX_ATTEMPTS {
+            self.all.remove(0);
         }
-        self.0.push(attempt);
+        self.all.push(attempt);
+    }
+
+    /// Notes that the last attempt was a batch.
+    pub fn note_joined(&mut self, index: usize) {
+        self.joined = self.last().map(|attempt| (attempt, index));
+    }
+
+    pub fn was_joined(&self) -> bool {
+        self.joined.is_some_and(|(joined, _)| self.all.contains(&joined))
+    }
+
+    /// `None` unless an attempt outside the session `except` may have been executed. Otherwise its reply, if the server
+    /// still has that. The reply to a batch is cut down to this change.
+    pub fn execution(&self, ended: &[Ended], except: Option<SessionId>) -> Option<Option<Reply>> {
+        self.iter().filter(|(session, _)| Some(*session) != except).find_map(|attempt| {
+            let Fate::Executed(reply) = Fate::of([attempt], ended) else { return None };
+            let (Some(reply), Some((_, index))) = (reply, self.joined.filter(|(joined, _)| *joined == attempt)) else {
+                return Some(reply.cloned());
+            };
+            let Ok(Outcome::Each(results)) = &reply.result else { return None };
+            let own = results.get(index).filter(|result| **result != Err(Refusal::Again))?;
+            Some(Some(Reply::bare(reply.at, reply.pushed, own.clone())))
+        })
     }
 
     pub fn withdraw(&mut self, session: SessionId) {
-        self.0.retain(|(of, _)| *of != session);
+        self.all.retain(|(of, _)| *of != session);
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Attempt> + '_ {
-        self.0.iter().copied()
+        self.all.iter().copied()
     }
 
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> + '_ {
@@ -44,7 +71,7 @@ impl Attempts {
     }
 
     pub fn last(&self) -> Option<Attempt> {
-        self.0.last().copied()
+        self.all.last().copied()
     }
 }
 

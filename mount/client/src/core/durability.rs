@@ -5,9 +5,9 @@
 //!   original order, and nothing overtakes them.
 //! * Changes that the server has are never replayed. Their lost chunks are repaired under the old names.
 
-use super::attempts::Fate;
 use super::incomplete::written_file;
 use super::{Action, Core, Entry, Waiter};
+use crate::types::CallError;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{Query, Report};
@@ -121,14 +121,14 @@ impl<W: Waiter> Core<W> {
 
     /// Completes the waiting changes that a session before the last one has executed after all.
     fn finish_executed(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
-        let executed = self.queue.extract(|entry| {
-            let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.window.session());
-            match Fate::of(earlier, ended) {
-                Fate::Executed(reply) => Some(reply),
-                Fate::NotExecuted => None,
-            }
-        });
+        let executed = self.queue.extract(|entry| entry.attempts.execution(ended, self.window.session()));
         for (entry, reply) in executed {
+            let reply = reply.as_ref();
+            // Without its result, an item of a batch may be one that the server has left out.
+            if entry.attempts.was_joined() && reply.is_none_or(|reply| reply.result == Ok(Outcome::Done)) {
+                out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                continue;
+            }
             let result = match reply {
                 Some(reply) if !matches!(reply.result, Ok(Outcome::Each(_))) => reply.result.clone(),
                 _ => reply.and_then(Reply::refusal).map_or(Ok(Outcome::Done), Err),

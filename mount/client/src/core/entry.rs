@@ -79,7 +79,9 @@ pub(crate) struct Entry<W> {
     /// The sequence number within this client. The log has the requests in this order.
     pub order: u64,
     pub submitted_ms: u64,
-    /// Later changes that share this request and its number.
+    /// The largest [batch](super::joined) that the request may be part of. 0 unless a job has declared it independent.
+    pub max_joined: usize,
+    /// Later requests that share this one's frame and number.
     pub batched: Vec<Entry<W>>,
 }
 
@@ -112,6 +114,7 @@ impl<W> Entry<W> {
             uncopied: Default::default(),
             order: 0,
             submitted_ms: now_ms,
+            max_joined: 0,
             batched: Vec::new(),
         }
     }
@@ -130,10 +133,7 @@ impl<W> Entry<W> {
     /// Builds the wire request and its payload. Moves the operations into it until [`Entry::restore`].
     pub(super) fn request(&mut self, acked: Acked) -> (Request, Bytes) {
         let take_op = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
-        let payload = match self.batched.is_empty() {
-            true => self.payload.clone(),
-            false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
-        };
+        let payload = self.all_payloads();
         let then = self.batched.iter_mut().map(|entry| BatchedChange {
             time: entry.time,
             op: take_op(&mut entry.op),
@@ -153,8 +153,16 @@ impl<W> Entry<W> {
             done_in,
             lender: self.lender,
             assumes,
+            may_be_early: false,
         };
         (request, payload)
+    }
+
+    pub(super) fn all_payloads(&self) -> Bytes {
+        match self.batched.is_empty() {
+            true => self.payload.clone(),
+            false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
+        }
     }
 
     /// Whether the server must check a carried-over change against other clients' later changes. A create or link whose
@@ -267,6 +275,12 @@ impl<W: Waiter> Entry<W> {
     /// Whether this is a metadata read whose caller has given up.
     pub(super) fn is_abandoned_view(&self) -> bool {
         is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)
+    }
+
+    /// Whether the request must not be sent any more. A job that was cancelled leaves thousands of them.
+    pub(super) fn is_dropped(&self) -> bool {
+        let is_cancelled = self.max_joined > 0 && self.waiter.as_ref().is_some_and(W::is_gone);
+        self.is_withdrawn || is_cancelled || self.is_abandoned_view()
     }
 }
 

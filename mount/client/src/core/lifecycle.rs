@@ -145,6 +145,7 @@ impl Lifecycle {
             frame: open.frame.clone(),
             journaled: Vec::new(),
             is_resend: open.sends > 1,
+            is_unordered: false,
         })
     }
 

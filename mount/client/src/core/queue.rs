@@ -19,7 +19,7 @@ use super::alarm::Alarm;
 use super::content::rename;
 use super::entry::{is_control, is_view};
 use super::incomplete::{IncompleteFiles, NO_SESSION};
-use super::{Action, Entry, Waiter, is_buffered_write};
+use super::{Action, Entry, Waiter, is_buffered_write, joined};
 use crate::types::MAX_WAITING;
 use proto::chunk::ChunkName;
 use proto::message::{LockOp, Op, SessionOp};
@@ -80,7 +80,11 @@ impl<W: Waiter> Queue<W> {
     }
 
     pub fn push(&mut self, mut entry: Entry<W>) {
-        match self.overtaking_index(&entry.op) {
+        // A job's reads stay together, which also saves a search of the queue for each.
+        let is_job_view = |entry: &Entry<W>| entry.max_joined > 0 && is_view(entry);
+        let follows_own_kind = is_job_view(&entry) && self.waiting.back().is_some_and(is_job_view);
+        let index = if follows_own_kind { None } else { self.overtaking_index(&entry.op) };
+        match index {
             Some(index) => {
                 entry.order = self.overtaking_order();
                 self.waiting.insert(index, entry);
@@ -122,9 +126,10 @@ impl<W: Waiter> Queue<W> {
         self.waiting.pop_front()
     }
 
-    /// Moves the changes that may share the request of `entry` into it.
+    /// Moves the requests that may share the request of `entry` into it.
     pub fn fill_batch(&mut self, entry: &mut Entry<W>) {
         batch::join(entry, &mut self.waiting);
+        joined::join(entry, &mut self.waiting);
     }
 
     pub fn note_sent(&mut self, order: u64) {

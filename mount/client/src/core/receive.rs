@@ -44,7 +44,7 @@ impl<W: Waiter> Core<W> {
             // delegations, replays all such changes as ordinary requests.
             return self.end_session(now_ms, out);
         }
-        let Some((entry, sent_ms)) = self.window.note_reply(number, reply.at) else { return };
+        let Some((entry, sent_ms)) = self.window.note_reply(now_ms, number, reply.at) else { return };
         self.lifecycle.note_reply(sent_ms);
         if self.window.is_empty() {
             self.liveness.expect_nothing();
@@ -241,12 +241,17 @@ impl<W: Waiter> Core<W> {
     ) {
         let (granted, continued) = self.grants.accept(now_ms, &entry, &reply);
         let at = reply.at;
-        let results = match reply.result {
-            Ok(Outcome::Each(results)) => results,
-            // A refusal applies to the whole batch.
-            result => vec![result; 1 + entry.batched.len()],
+        let executed = if entry.is_joined() {
+            self.take_apart(entry, reply.result, out)
+        } else {
+            let results = match reply.result {
+                Ok(Outcome::Each(results)) => results,
+                // A refusal applies to the whole batch.
+                result => vec![result; 1 + entry.batched.len()],
+            };
+            (0..).zip(entry.unbatch()).zip(results).map(|((number, entry), result)| (number, entry, result)).collect()
         };
-        for ((number, entry), result) in (0..).zip(entry.unbatch()).zip(results) {
+        for (number, entry, result) in executed {
             let order = entry.order;
             let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
             // The result of a request that was queued on the server does not carry the request's own log position.

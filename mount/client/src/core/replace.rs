@@ -34,7 +34,7 @@ impl<W: Waiter> Core<W> {
             self.retained.entries().chain(self.status().pending()).flat_map(|entry| entry.attempts.sessions());
         let predecessors = self.lifecycle.sessions_to_name(sessions);
         let is_eager = self.is_eager && predecessors.is_empty();
-        let body = Open { predecessors, delegable: self.grants.is_delegable(), is_eager };
+        let body = Open { predecessors, delegable: self.grants.is_delegable(), is_eager, accepts_compression: true };
         out.extend(self.lifecycle.open(now_ms, session, seal, &body, limits.reference_ttl_ms)?);
         self.window.set_limits(limits);
         if is_eager {
@@ -147,8 +147,9 @@ impl<W: Waiter> Core<W> {
                     out.extend(entry.unbatch().map(lost));
                 }
                 // The server has forgotten the session, and with it whether the change was executed.
-                _ if entry.is_withdrawn && !fate.is_some_and(|fate| fate.known) => {
-                    out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                _ if entry.all().any(|entry| entry.is_withdrawn) && !fate.is_some_and(|fate| fate.known) => {
+                    let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
+                    out.extend(entry.unbatch().map(lost));
                 }
                 _ if self.locks.is_lost(&entry, self.session()) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });

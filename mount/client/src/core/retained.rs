@@ -6,7 +6,6 @@
 //! A full server stores chunks only after deletions, which must not wait behind them. So the byte limit is suspended,
 //! and changes are released out of order. That server refuses new writes, so only the write buffer can add content.
 
-use super::attempts::Fate;
 use super::content::referenced_chunks;
 use super::pace::Pace;
 use super::{Action, Entry};
@@ -171,10 +170,10 @@ impl<W> Retained<W> {
         for entry in self.take() {
             let was_named = |session| ended.iter().any(|ended| ended.session == session);
             let is_decided = entry.attempts.sessions().all(was_named);
-            match Fate::of(entry.attempts.iter(), ended) {
-                Fate::NotExecuted if is_decided => lost.push(Entry { submitted_ms: now_ms, ..entry }),
+            match entry.attempts.execution(ended, None) {
+                None if is_decided => lost.push(Entry { submitted_ms: now_ms, ..entry }),
                 // A duplicate of the lost record was executed, with another result.
-                Fate::Executed(Some(&Reply { result: Err(refusal), .. })) => {
+                Some(Some(Reply { result: Err(refusal), .. })) => {
                     let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
                     out.push(Action::Done { entry, result: Err(error) });
                 }

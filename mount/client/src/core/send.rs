@@ -14,7 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 impl<W: Waiter> Core<W> {
     /// Queues a request and returns its sequence number. A metadata read may overtake unrelated changes; its reply then
     /// has its final sequence number.
-    pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
+    pub(crate) fn submit(&mut self, now_ms: u64, entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
+        let order = self.enqueue(now_ms, entry, out);
+        self.send_ready(now_ms, out);
+        order
+    }
+
+    /// [`Core::submit`] for several requests that may share a frame. [`Core::send_ready`] must follow the last one.
+    pub(crate) fn enqueue(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         entry.order = self.queue.next_order();
         entry.first_order = entry.order;
         entry.lender = self.lender.filter(|_| matches!(entry.op, Op::View(_)));
@@ -40,7 +47,6 @@ impl<W: Waiter> Core<W> {
             self.locks.note_request(&entry);
             self.close_reports.note_request(&entry);
             self.queue.push(entry);
-            self.send_ready(now_ms, out);
         }
         self.queue.last_order()
     }
@@ -99,7 +105,7 @@ impl<W: Waiter> Core<W> {
     }
 
     /// Sends queued requests while the window admits them.
-    pub(super) fn send_ready(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+    pub(crate) fn send_ready(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if self.queue.holds_for_backlog(now_ms, self.window.backlog(), &mut self.alarm) {
             return;
         }
@@ -115,7 +121,7 @@ impl<W: Waiter> Core<W> {
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
             && !self.server_queue.pauses_replay(self.queue.front())
             && !self.waits_for_disk()
-            && (self.window.is_open(self.queue.front()) || self.queue.is_server_waiting())
+            && (self.is_window_open(now_ms) || self.queue.is_server_waiting())
             && (self.window.log_has_capacity() || self.queue.front().is_some_and(is_view))
             && self.window.has_free_number()
         {
@@ -123,7 +129,7 @@ impl<W: Waiter> Core<W> {
                 return out.push(Action::UploadStaleChunks);
             }
             let Some(entry) = self.queue.pop() else { return };
-            if entry.is_abandoned_view() || entry.is_withdrawn {
+            if entry.is_dropped() {
                 out.push(Action::Done { entry, result: Err(CallError::Interrupted) });
             } else if self.locks.is_lost(&entry, self.session()) {
                 out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
@@ -131,6 +137,12 @@ impl<W: Waiter> Core<W> {
                 self.send_entry(now_ms, entry, out);
             }
         }
+    }
+
+    fn is_window_open(&self, now_ms: u64) -> bool {
+        let next = self.queue.front();
+        let least_ms = self.round_trips.map_or(0, |round_trips| round_trips.least_ms);
+        self.window.is_open(next) && next.is_none_or(|next| self.window.keeps_pace(now_ms, least_ms, next))
     }
 
     /// Sends a control request at once, bypassing the queue and the window.

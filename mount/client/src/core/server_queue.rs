@@ -71,12 +71,18 @@ impl<W: Waiter> ServerQueue<W> {
         self.entries().filter(|entry| entry.op.outlives_session())
     }
 
-    /// Whether `next` comes from an earlier session and must wait until the server's queue is shorter.
+    /// Whether `next` comes from an earlier session or from a job, and must wait until the server's queue is shorter.
     pub fn pauses_replay(&self, next: Option<&Entry<W>>) -> bool {
         // Lock requests do not count, because the unlock that they wait for may be in the queue.
-        next.is_some_and(|entry| entry.is_carried_over)
-            && (self.changes().count() >= REPLAY_MAX_REQUESTS
-                || self.changes().map(|entry| entry.payload.len()).sum::<usize>() >= REPLAY_MAX_BYTES)
+        let requests = match next {
+            Some(next) if next.max_joined > 0 => {
+                self.entries().filter(|entry| !matches!(entry.op, Op::Lock(_))).count()
+            }
+            Some(next) if next.is_carried_over => self.changes().count(),
+            _ => return false,
+        };
+        requests >= REPLAY_MAX_REQUESTS
+            || self.changes().map(|entry| entry.payload.len()).sum::<usize>() >= REPLAY_MAX_BYTES
     }
 
     /// Whether `op` may have to wait on the server behind a queued change, or behind one of the pending `others`.

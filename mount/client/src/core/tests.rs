@@ -3,6 +3,7 @@
 //! Every change must be applied once and in order, and data under a lease must never be older than a change that
 //! another client has finished. The seed determines a run.
 
+mod joined;
 mod ordering;
 mod sessions;
 

@@ -7,6 +7,7 @@
 
 mod acks;
 mod flight;
+mod pacing;
 
 pub(super) use acks::MAX_AHEAD;
 pub(super) use flight::{RESEND_FIRST_MS, backoff_ms};
@@ -19,7 +20,9 @@ use crate::types::CallError;
 use acks::Acks;
 use bytes::Bytes;
 use flight::{Append, Filler, InFlight, InFlightRequests};
-use proto::message::{Acked, BatchedChange, Envelope, Op, Reply, Request, SessionOp};
+use pacing::Pacing;
+use proto::message::{Acked, BatchedChange, Envelope, Extension, Op, Reply, Request, SessionOp};
+use proto::seal::SealError;
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeMap;
 
@@ -55,6 +58,9 @@ pub(super) struct Window<W> {
     /// The last gap that was filled, and when.
     gap_filled: (RequestNo, u64),
     held: BTreeMap<RequestNo, Replied<W>>,
+    pacing: Pacing,
+    /// The last request that may have travelled on another connection.
+    last_unordered: RequestNo,
 }
 
 impl<W> Window<W> {
@@ -70,11 +76,17 @@ impl<W> Window<W> {
             replied_offset: 0,
             gap_filled: (RequestNo(0), 0),
             held: BTreeMap::new(),
+            pacing: Pacing::default(),
+            last_unordered: RequestNo(0),
         }
     }
 
     pub fn set_limits(&mut self, limits: SessionLimits) {
         (self.max_requests, self.max_bytes) = (limits.window.max(1), limits.window_bytes);
+    }
+
+    pub fn set_extra_connections(&mut self, count: usize) {
+        self.flight.extra_connections = count;
     }
 
     /// Restarts the numbering. The old session's requests and held replies must have been taken.
@@ -92,13 +104,9 @@ impl<W> Window<W> {
         out: &mut Vec<Action<W>>,
     ) -> Option<u64> {
         let number = self.next;
-        let (request, payload) = entry.request(self.acks.for_request(number));
-        let sealed = match entry.extension.as_deref() {
-            Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
-            None => seal.request(number, &request, &payload),
-        };
-        entry.restore(request);
-        let record = match sealed {
+        let is_unordered = entry.is_unordered();
+        let may_be_early = is_unordered || self.last_unordered > self.acks.top();
+        let record = match seal_entry(seal, number, &mut entry, self.acks.for_request(number), may_be_early) {
             Ok(record) => record,
             Err(error) => {
                 let error = CallError::Unsendable { reason: error.to_string() };
@@ -109,12 +117,22 @@ impl<W> Window<W> {
         self.next = number.next();
         self.session = Some(session);
         if entry.op.outlives_session() {
-            entry.attempts.add((session, number));
-            entry.batched.iter_mut().for_each(|later| later.attempts.add((session, number)));
+            let is_joined = entry.is_joined();
+            let later = entry.batched.iter_mut().map(|later| &mut later.attempts);
+            for (index, attempts) in std::iter::once(&mut entry.attempts).chain(later).enumerate() {
+                attempts.add((session, number));
+                if is_joined {
+                    attempts.note_joined(index);
+                }
+            }
         }
+        if is_unordered {
+            self.last_unordered = number;
+        }
+        self.pacing.sent(paced_requests(&entry));
         self.counted_requests += usize::from(!is_control(&entry.op));
         let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
-        out.push(Action::Send { number, frame: record.clone(), journaled, is_resend: false });
+        out.push(Action::Send { number, frame: record.clone(), journaled, is_resend: false, is_unordered });
         let hash = proto::frame::record_hash(&record);
         let order = entry.all().map(|entry| entry.order).max();
         let flight = InFlight {
@@ -134,11 +152,19 @@ impl<W> Window<W> {
 
     /// Marks a change as withdrawn. Returns whether it is in flight without the log's acknowledgement.
     pub fn withdraw(&mut self, first_order: u64, seal: Option<&mut dyn Seal>) -> bool {
-        let found = self.flight.range_mut(..).find(|(_, flight)| flight.entry.first_order == first_order);
+        let is_meant = |entry: &Entry<W>| entry.first_order == first_order;
+        let found = self.flight.range_mut(..).find(|(_, flight)| flight.entry.all().any(is_meant));
         let Some((number, flight)) = found else { return false };
-        flight.entry.is_withdrawn = true;
-        let filler = filler(Acked { floor: self.acks.floor(), also: Vec::new() });
-        flight.filler = seal.and_then(|seal| seal.request(*number, &filler, &[]).ok()).map(Filler::Ready);
+        // The filler replaces a whole batch, whose other items are then sent again.
+        match flight.entry.batched.iter_mut().find(|later| is_meant(later)) {
+            Some(later) => later.is_withdrawn = true,
+            None => flight.entry.is_withdrawn = true,
+        }
+        // A filler that was sent for another item has the batch's original record.
+        if flight.filler.is_none() {
+            let filler = filler(Acked { floor: self.acks.floor(), also: Vec::new() });
+            flight.filler = seal.and_then(|seal| seal.request(*number, &filler, &[]).ok()).map(Filler::Ready);
+        }
         !matches!(flight.append, Append::Done { .. })
     }
 
@@ -175,8 +201,11 @@ impl<W> Window<W> {
     }
 
     /// Removes a request that got its reply, and returns it with the time at which it was first sent.
-    pub fn note_reply(&mut self, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
+    pub fn note_reply(&mut self, now_ms: u64, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
         let flight = self.remove(number)?;
+        if let requests @ 1.. = paced_requests(&flight.entry) {
+            self.pacing.answered(now_ms, requests, self.max_requests);
+        }
         self.replied_offset = self.replied_offset.max(at.offset);
         self.acks.note_reply(number);
         Some((flight.entry, flight.first_sent_ms))
@@ -216,6 +245,7 @@ impl<W> Window<W> {
 
     pub fn take_in_flight(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
         self.counted_requests = 0;
+        self.pacing = Pacing::default();
         self.flight.take().into_iter().map(|(number, flight)| (number, flight.entry)).collect()
     }
 
@@ -252,6 +282,11 @@ impl<W> Window<W> {
         let bytes = || self.flight.values().map(|flight| flight.record.len()).sum::<usize>();
         let fits = |limit: usize| next.is_some_and(is_view) || bytes() < limit;
         self.counted_requests < self.max_requests && self.max_bytes.is_none_or(fits)
+    }
+
+    /// Whether `next` may leave without filling the server's backlog; see [`pacing`].
+    pub fn keeps_pace(&self, now_ms: u64, round_trip_ms: u64, next: &Entry<W>) -> bool {
+        !next.is_paced() || self.pacing.admits(now_ms, round_trip_ms, next.has_content(), self.max_requests)
     }
 
     /// Whether few enough bytes wait for the log's acknowledgement.
@@ -317,6 +352,7 @@ impl<W> Window<W> {
     fn remove(&mut self, number: RequestNo) -> Option<InFlight<W>> {
         let flight = self.flight.remove(&number)?;
         self.counted_requests -= usize::from(!is_control(&flight.entry.op));
+        self.pacing.removed(paced_requests(&flight.entry));
         Some(flight)
     }
 
@@ -330,6 +366,32 @@ impl<W> Window<W> {
     fn is_behind_local(&self, number: RequestNo) -> bool {
         self.flight.range(..number).any(|(_, flight)| flight.entry.is_overlaid())
     }
+}
+
+fn seal_entry<W>(
+    seal: &mut dyn Seal,
+    number: RequestNo,
+    entry: &mut Entry<W>,
+    acked: Acked,
+    may_be_early: bool,
+) -> Result<Bytes, SealError> {
+    if entry.is_joined() {
+        let request =
+            Request { lender: entry.lender, may_be_early, ..Request::bare(acked, entry.time, Extension::CARRIER) };
+        return seal.envelope(number, &Envelope::new(request, Extension::Batch(entry.batch())), &entry.all_payloads());
+    }
+    let (mut request, payload) = entry.request(acked);
+    request.may_be_early = may_be_early;
+    let sealed = match entry.extension.as_deref() {
+        Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
+        None => seal.request(number, &request, &payload),
+    };
+    entry.restore(request);
+    sealed
+}
+
+fn paced_requests<W>(entry: &Entry<W>) -> usize {
+    entry.all().filter(|entry| entry.is_paced()).count()
 }
 
 /// A request that only uses up its number. Servers of all versions refuse a batch of renewals as `Invalid`. They remember

@@ -158,7 +158,9 @@ impl Log for Guest {
         let host = *lock(&self.relay.status);
         match &self.own {
             Some(own) if self.is_relayed() => {
-                LinkStatus { since_disruption: host.since_disruption, ..own.link_status() }
+                let own = own.link_status();
+                let extra_request_connections = own.extra_request_connections.max(host.extra_request_connections);
+                LinkStatus { since_disruption: host.since_disruption, extra_request_connections, ..own }
             }
             Some(own) => own.link_status(),
             None => host,

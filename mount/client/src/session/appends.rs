@@ -28,11 +28,13 @@ pub(super) struct Appends {
     due_ms: u64,
     /// The interval between polls.
     wait_ms: u64,
+    /// Whether any record may have used an extra connection.
+    has_spread: bool,
 }
 
 impl Default for Appends {
     fn default() -> Self {
-        Appends { records: VecDeque::new(), due_ms: u64::MAX, wait_ms: POLL_AFTER_MS }
+        Appends { records: VecDeque::new(), due_ms: u64::MAX, wait_ms: POLL_AFTER_MS, has_spread: false }
     }
 }
 
@@ -48,10 +50,11 @@ impl Appends {
     ) {
         let mut group = Group::default();
         actions.retain(|action| {
-            let Action::Send { number, frame, is_resend, .. } = action else { return true };
-            if !group.has_capacity(frame) {
+            let Action::Send { number, frame, is_resend, is_unordered, .. } = action else { return true };
+            if !group.has_capacity(frame) || group.is_unordered != *is_unordered {
                 self.append_group(client, core, link, now_ms, std::mem::take(&mut group));
             }
+            group.is_unordered = *is_unordered;
             group.add(*number, frame.clone(), *is_resend);
             false
         });
@@ -61,6 +64,9 @@ impl Appends {
     /// Passes the available results to the core, in send order.
     pub fn poll(&mut self, client: &ClientContext, core: &mut Core<Caller>, now_ms: u64, context: &mut Context<'_>) {
         let before = self.records.len();
+        if self.has_spread {
+            core.set_request_connections(client.config.log.link_status().extra_request_connections);
+        }
         while let Some((session, numbers, result)) = self.next(context) {
             if let Err(error) = &result {
                 client.log_error(error);
@@ -90,14 +96,19 @@ impl Appends {
     }
 
     fn append_group(&mut self, client: &ClientContext, core: &Core<Caller>, link: &Link, now_ms: u64, group: Group) {
-        let Group { numbers, frames, is_new, .. } = group;
+        let Group { numbers, frames, is_new, is_unordered, .. } = group;
         if frames.is_empty() {
             return;
         }
         let count = if is_new { &client.counters.sent } else { &client.counters.resent };
         count.fetch_add(1, Ordering::Relaxed);
         client.traffic.up.add(now_ms, frames.iter().map(Bytes::len).sum());
-        let appended = client.config.log.append(Topic::Requests, link.partition, join(&frames));
+        self.has_spread |= is_unordered;
+        let appended = if is_unordered {
+            client.config.log.append_unordered(Topic::Requests, link.partition, join(&frames))
+        } else {
+            client.config.log.append(Topic::Requests, link.partition, join(&frames))
+        };
         self.add(now_ms, link.session, numbers, appended);
         self.hurry_if_full(client, core, now_ms);
     }
@@ -144,6 +155,7 @@ struct Group {
     bytes: usize,
     /// At least one request is not a resend.
     is_new: bool,
+    is_unordered: bool,
 }
 
 impl Group {

@@ -7,6 +7,7 @@ use super::{Request, Session};
 use crate::core::{Entry, Waiter};
 use kfs_base::mutex::lock;
 use proto::clock::monotonic_ms;
+use proto::message;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -44,13 +45,15 @@ impl Batcher {
     /// caller delays no other.
     pub async fn submit(&self, session: &Session, request: Request) -> Submitted {
         let (caller, mut submitted) = session.begin(&request);
-        let Request { op, payload, extension, assumes, .. } = request;
+        let Request { op, payload, extension, assumes, is_joinable, .. } = request;
+        let is_item = is_joinable && message::Batch::accepts(&op, extension.as_deref());
+        let max_joined = if is_item { message::Batch::MAX_ITEMS } else { 0 };
         let (order_sender, order) = oneshot::channel();
         let (waiter, time) = (Some(caller), session.context.now());
         let (number, is_full) = {
             let mut batch = lock(&self.0);
             batch.entries.push((
-                Entry { waiter, extension, assumes, payload, time, ..Entry::internal(op, monotonic_ms()) },
+                Entry { waiter, extension, assumes, payload, time, max_joined, ..Entry::internal(op, monotonic_ms()) },
                 order_sender,
             ));
             (batch.number, batch.entries.len() >= MAX_REQUESTS)
@@ -75,8 +78,9 @@ impl Batcher {
             let seen = state.core.status().position().seen;
             state.inodes.release_early(&mut state.core, now_ms, actions);
             for (entry, order_sender) in entries {
-                let _ = order_sender.send(state.core.submit(now_ms, Entry { seen, ..entry }, actions));
+                let _ = order_sender.send(state.core.enqueue(now_ms, Entry { seen, ..entry }, actions));
             }
+            state.core.send_ready(now_ms, actions);
         });
     }
 }

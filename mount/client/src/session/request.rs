@@ -18,6 +18,7 @@ pub struct Request {
     pub(super) assumes: Option<Box<Assumptions>>,
     pub(super) origin: Origin,
     pub(super) is_counted: bool,
+    pub(super) is_joinable: bool,
 }
 
 /// Who depends on a request, which decides how it is journaled.
@@ -46,6 +47,7 @@ impl Request {
             assumes: None,
             origin: Origin::Plain,
             is_counted: true,
+            is_joinable: false,
         }
     }
 
@@ -70,6 +72,12 @@ impl Request {
             return self;
         }
         Request { assumes: Some(Box::new(assumes)), ..self }
+    }
+
+    /// The request depends on no other pending one, and needs no lease. [`super::Requests::call_batched`] may then make
+    /// it an item of a [batch](proto::message::Batch).
+    pub fn joinable(self) -> Request {
+        Request { is_joinable: true, ..self }
     }
 
     /// Its caller waits for the reply, and calls [`super::Requests::withdraw`] if it gives up.

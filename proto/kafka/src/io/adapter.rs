@@ -9,6 +9,7 @@ use crate::sockets::client;
 use crate::sockets::client::refusal;
 use crate::sockets::warm_up;
 use crate::view::cluster::{Cluster, MAX_ATTEMPT_TIMEOUT, MIN_ATTEMPT_TIMEOUT};
+use crate::view::link::Channel;
 use crate::view::query::{bounds, retry_query};
 use bytes::Bytes;
 use kfs_base::mutex::lock;
@@ -174,7 +175,8 @@ impl Log for KafkaLog {
     }
 
     fn append_unordered(&self, topic: Topic, partition: u32, value: Bytes) -> Appended {
-        self.append_in(if topic.is_bulk() { Order::Any } else { Order::Kept }, topic, partition, value)
+        let has_lanes = topic.is_bulk() || topic == Topic::Requests;
+        self.append_in(if has_lanes { Order::Any } else { Order::Kept }, topic, partition, value)
     }
 
     fn hurry(&self, topic: Topic) {
@@ -197,10 +199,11 @@ impl Log for KafkaLog {
     }
 
     fn prepare_transfer(&self, topic: Topic, bytes: u64) {
-        let direction = if topic == Topic::Bulk { Direction::Down } else { Direction::Up };
+        let direction = if matches!(topic, Topic::Bulk | Topic::Replies) { Direction::Down } else { Direction::Up };
         let is_known = || self.cluster.view.finding(direction).is_some_and(|known| known.extra > 0);
-        if bytes >= MIN_PREPARED_BYTES && is_known() {
-            self.cluster.link.expect_transfer(direction);
+        // The consumer of replies measures its link only after an announcement.
+        if bytes >= MIN_PREPARED_BYTES && (topic == Topic::Replies || is_known()) {
+            self.cluster.link.expect_transfer(Channel::new(direction, topic.is_bulk()));
             if direction == Direction::Up {
                 self.producer(topic).expect_transfer(topic);
             }

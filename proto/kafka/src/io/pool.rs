@@ -14,7 +14,7 @@ use crate::sockets::client::Callbacks;
 use crate::sockets::{Direction, Sockets};
 use crate::view::View;
 use crate::view::cluster::Cluster;
-use crate::view::link::Link;
+use crate::view::link::{Channel, Link};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -25,6 +25,8 @@ pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(12);
 pub(crate) const SILENCE_LIMIT: Duration = Duration::from_secs(3);
 /// A quota reflects a lower rate only after some seconds, so throttling within this time closes no further lanes.
 const THROTTLE_SETTLE_TIME: Duration = Duration::from_secs(4);
+/// A pool for replies keeps measuring this long after it was last busy.
+const WATCH_TIME: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(40);
 /// Spreads the logins of one step, which cost the broker CPU time.
 const OPEN_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,6 +39,7 @@ pub(crate) trait Lane: Send + 'static {
 
 pub(crate) struct Pool<T> {
     id: PoolId,
+    channel: Channel,
     direction: Direction,
     view: Arc<View>,
     link: Link,
@@ -48,6 +51,8 @@ pub(crate) struct Pool<T> {
     sampled_at: Instant,
     checked_at: Instant,
     ignores_throttling_until: Instant,
+    /// When a transfer was last announced or running.
+    busy_at: Option<Instant>,
 }
 
 struct Opening<T> {
@@ -56,11 +61,12 @@ struct Opening<T> {
 }
 
 impl<T: Lane> Pool<T> {
-    pub fn new(cluster: &Cluster, direction: Direction) -> Pool<T> {
+    pub fn new(cluster: &Cluster, channel: Channel) -> Pool<T> {
         let (seed, now) = (u64::from_le_bytes(proto::random::random()), Instant::now());
         Pool {
             id: PoolId(seed),
-            direction,
+            channel,
+            direction: channel.direction(),
             view: cluster.view.clone(),
             link: cluster.link.clone(),
             growth: Growth::new(seed),
@@ -70,6 +76,7 @@ impl<T: Lane> Pool<T> {
             sampled_at: now,
             checked_at: now,
             ignores_throttling_until: now,
+            busy_at: None,
         }
     }
 
@@ -79,6 +86,17 @@ impl<T: Lane> Pool<T> {
 
     pub fn is_opening(&self) -> bool {
         !self.opening.is_empty()
+    }
+
+    /// Whether a job uses the pool, or has announced that it will.
+    pub fn is_in_use(&self) -> bool {
+        let was_busy = self.busy_at.is_some_and(|at| at.elapsed() < WATCH_TIME);
+        was_busy || !self.lanes.is_empty() || self.is_opening() || self.link.is_expected(self.channel)
+    }
+
+    /// Notes that records wait for a lane. Sockets show that only for large records.
+    pub fn note_backlog(&mut self) {
+        self.flow.is_backlogged = true;
     }
 
     /// Measures the traffic, and opens and closes lanes. `first` is the owner's own client. `opener` returns a blocking
@@ -92,8 +110,11 @@ impl<T: Lane> Pool<T> {
         }
         self.checked_at = Instant::now();
         let before = self.lanes.len();
-        let is_expected = self.link.take_expected(self.direction);
+        let is_expected = self.link.take_expected(self.channel);
         let is_busy = self.measure(first) || is_expected;
+        if is_busy {
+            self.busy_at = Some(self.checked_at);
+        }
         if (is_expected || self.growth.has_large_transfer())
             && let Some(known) = self.view.finding(self.direction)
         {
@@ -105,7 +126,11 @@ impl<T: Lane> Pool<T> {
         }
         self.remove_failed(first);
         if let Some(finding) = self.growth.take_finding() {
-            self.view.note_finding(self.direction, finding);
+            // The server or the disk can limit small files, which says nothing about the link.
+            let is_higher = || finding.extra > self.view.finding(self.direction).map_or(0, |known| known.extra);
+            if self.channel.is_bulk() || is_higher() {
+                self.view.note_finding(self.direction, finding);
+            }
         }
         let demand = self.growth.extra();
         #[cfg(test)]
@@ -129,7 +154,7 @@ impl<T: Lane> Pool<T> {
             self.opening.extend(thread.map(|thread| Opening { thread, sockets }));
         }
         if self.lanes.len() != before {
-            tracing::debug!(target: "kafka", direction = ?self.direction, lanes = self.lanes.len(), "extra connections");
+            tracing::debug!(target: "kafka", channel = ?self.channel, lanes = self.lanes.len(), "extra connections");
             self.note_change();
         }
     }
@@ -156,7 +181,7 @@ impl<T: Lane> Pool<T> {
     }
 
     fn note_change(&mut self) {
-        self.link.set_lanes(self.direction, self.lanes.len());
+        self.link.set_lanes(self.channel, self.lanes.len());
         // The lanes' bytes must not count as those of a single connection.
         if self.lanes.is_empty() {
             (self.flow, self.sampled_at) = (Flow::default(), Instant::now());
@@ -215,7 +240,7 @@ impl<T: Lane> Pool<T> {
 impl<T> Drop for Pool<T> {
     fn drop(&mut self) {
         if !self.lanes.is_empty() {
-            self.link.set_lanes(self.direction, 0);
+            self.link.set_lanes(self.channel, 0);
         }
     }
 }

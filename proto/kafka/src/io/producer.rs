@@ -47,7 +47,7 @@ const PURGE_DELAY_MS: u64 = 1000;
 const QUEUE_KIB: &str = "131072";
 /// The corresponding limit on the number of records.
 const QUEUE_RECORDS: &str = "100000";
-/// Downloads are fetched one batch per connection, so a large record must have its batch to itself.
+/// Downloads and replies are fetched one batch per connection, so a large record must have its batch to itself.
 const DOWNLOAD_BATCH_BYTES: usize = 64 << 10;
 /// How long a busy producer batches delivery reports.
 const REPORT_BATCH_TIME: Duration = Duration::from_millis(15);
@@ -117,7 +117,7 @@ impl Producer {
     pub(crate) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Arc<Self> {
         let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
-        let batch_bytes = if bulk && !durable { DOWNLOAD_BATCH_BYTES } else { MAX_RECORD_BYTES };
+        let batch_bytes = if durable { MAX_RECORD_BYTES } else { DOWNLOAD_BATCH_BYTES };
         let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), batch_bytes.to_string());
         let defaults = [
             ("client.id", client_id.as_str()),
@@ -164,7 +164,7 @@ impl Producer {
             running: RwLock::default(),
             purges: RwLock::default(),
             purge_ends_ms: AtomicU64::new(0),
-            lanes: Lanes::new(cluster),
+            lanes: Lanes::new(cluster, bulk),
         })
     }
 
@@ -327,9 +327,7 @@ impl Producer {
 
     /// Carries out the connection policy, on the client's polling thread.
     fn maintain(self: &Arc<Self>, producer: &BaseProducer<Delivery>) {
-        if self.is_bulk {
-            self.lanes.maintain(self);
-        }
+        self.lanes.maintain(self);
         if producer.callbacks().is_lane() {
             return;
         }
@@ -377,7 +375,7 @@ impl Running {
         let producer: Arc<BaseProducer<Delivery>> = owner.view.open(&owner.config, context, topic)?;
 
         // Callers of control records wait for the server's reply, with which a report should not compete for a CPU.
-        let batches_reports = !owner.is_bulk;
+        let batches_reports = !owner.is_bulk && !producer.callbacks().is_lane();
         let (stop, signals) = (Arc::new(AtomicBool::new(false)), Arc::new(Signals::default()));
         let (thread_producer, thread_stop, thread_signals) =
             (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signals));

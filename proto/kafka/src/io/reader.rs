@@ -137,7 +137,7 @@ fn reader(cluster: &Arc<Cluster>, spares: &Spares, starts: &[(Topic, u32, Start)
         has_succeeded: true,
         fetched_bytes: 0,
         markers_checked_at: Instant::now(),
-        stripes: Stripes::new(cluster),
+        stripes: Stripes::new(cluster, profile.is_bulk()),
     };
     reader.assign()?;
     Ok(reader)
@@ -433,7 +433,7 @@ impl Reader {
             return self.replace(sink, stop);
         }
         self.check_for_stall(sink, stop)?;
-        if self.profile.is_bulk() {
+        if self.profile.is_bulk() || self.reads_replies_of_job() {
             self.consider_lanes();
         }
         ControlFlow::Continue(())

@@ -85,10 +85,12 @@ impl Machine {
                 respond(self.retention.guarded_history_request(txn, sessions, request).map(Response::History))
             }
             Command::Reclaim(files) => respond(locks.reclaim(txn, sessions, queue, files).map(Response::Reclaimed)),
-            // `serve_unqueued` has replied to these.
-            Command::Account(_) | Command::Feed(_) | Command::Past { .. } | Command::Preflight(_) => {
-                (Err(Refusal::NotUnderstood), Bytes::new())
-            }
+            // These never wait, and have had their reply.
+            Command::Account(_)
+            | Command::Batch(_)
+            | Command::Feed(_)
+            | Command::Past { .. }
+            | Command::Preflight(_) => (Err(Refusal::NotUnderstood), Bytes::new()),
         })
     }
 

@@ -1,5 +1,6 @@
 //! Takes a client's request from its frame to its reply, and resumes the requests that had to wait.
 
+use super::batch::BatchRequest;
 use crate::Machine;
 use crate::command::{ClientRequest, Command, DecodedChange, DecodedRequest, Modifier, respond};
 use crate::effect::{Stop, Urgency};
@@ -47,6 +48,11 @@ impl Machine {
         if self.serve_unqueued(txn, to, &request.command, repeat) {
             return Ok(());
         }
+        if let Command::Batch(items) = request.command {
+            let batch = BatchRequest { items, payload: request.payload, lender: request.lender, append_time_ms };
+            self.serve_batch(txn, to, batch, repeat);
+            return Ok(());
+        }
         if let Some(earlier) = self.clients.queue.must_follow(to.session, &request) {
             self.clients.wait(txn, to, request, BTreeSet::new(), earlier);
             return Ok(());
@@ -72,6 +78,11 @@ impl Machine {
         }
         let request = self.decode_request(&session.key, frame)?;
         let to = ReplyTo { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
+        let may_be_early =
+            txn.ctx.has(Feature::LargeJobs) && request.as_ref().is_ok_and(|request| request.may_be_early);
+        if may_be_early && self.clients.sessions.keep_early(id, frame) {
+            return Ok(None);
+        }
         // A request that cannot be decoded uses up its number too.
         let acked = request.as_ref().ok().map(|request| &request.acked);
         let Some(repeat) = self.clients.sessions.admit_number(txn, to, acked) else { return Ok(None) };
@@ -120,14 +131,14 @@ impl Machine {
         true
     }
 
-    fn attach_payload(
+    pub(super) fn attach_payload(
         &self,
         request: DecodedRequest,
         payload: Bytes,
         request_at: Position,
         append_time_ms: i64,
     ) -> Result<ClientRequest, Refusal> {
-        let DecodedRequest { command, time: sent, local, then, seen, done_in, lender, assumes, acked: _ } = request;
+        let DecodedRequest { command, time: sent, local, then, seen, done_in, lender, assumes, .. } = request;
         let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
         let parts = self.split_payload(then, payload, append_time_ms);
         let (payload, then) = parts.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;

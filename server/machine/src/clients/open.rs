@@ -2,6 +2,7 @@
 
 use super::Clients;
 use crate::effect::{Effect, Peer, Stop};
+use crate::features::Feature;
 use crate::history::writers;
 use crate::limits::limits;
 use crate::rows::{NamespaceRow, Rows, Transaction, namespace_key};
@@ -75,7 +76,7 @@ impl Clients {
         // Reads must not precede the end of a new epoch's grace period. The client's next open is not eager, and waits.
         let too_early = open.as_ref().is_ok_and(|open| open.is_eager) && self.sessions.has_grace_period();
         let is_void = too_late || too_early || sessions::is_user_ended(&mut txn.rows, &ticket.user, ticket.user_seen);
-        let Some(access) = sessions::admit(txn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
+        let Some(mut access) = sessions::admit(txn, secrets, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // The ticket is authentic, so its sender may learn that it has to log in again.
             txn.results.effects.push(Effect::SessionEnded {
                 session: id,
@@ -98,11 +99,14 @@ impl Clients {
                     key: ticket.key,
                     replies_partition: ticket.replies_partition,
                     bulk_partition: ticket.bulk_partition,
+                    accepts_compression: false,
                 };
                 txn.results.effects.push(reply_effect(to, RequestNo(0), frame.hash(), reply));
                 return Ok(());
             }
         };
+
+        access.accepts_compression = open.accepts_compression && txn.ctx.has(Feature::LargeJobs);
 
         let mut ended = Vec::new();
         let mut waits = BTreeSet::new();

@@ -6,6 +6,7 @@ use crate::queue::{DeferredView, QueuedRequest, is_stored_while_queued};
 use crate::rows::Transaction;
 use crate::sessions::ReplyTo;
 use bytes::Bytes;
+use proto::SessionId;
 use proto::message::{Lease, Op, Outcome, Refusal, View};
 use std::collections::BTreeSet;
 
@@ -91,6 +92,23 @@ impl Clients {
             }
         }
         self.wait(txn, to, request, leases, BTreeSet::new());
+    }
+
+    /// Starts the recalls for an item of a batch, which comes again as a request of its own and waits then.
+    pub fn recall_early(
+        &mut self,
+        txn: &mut Transaction,
+        id: SessionId,
+        request: &ClientRequest,
+        leases: BTreeSet<Lease>,
+    ) {
+        txn.results.reset_request();
+        // A read of a directory that is being filled needs only a flush.
+        if leases.iter().any(|lease| self.bursts.busy_holder(&self.sessions, &self.queue, lease).is_some()) {
+            return;
+        }
+        self.sessions.note_contended(txn.ctx.now, &leases);
+        self.bursts.recall_for(txn, &mut self.sessions, id, request, &leases);
     }
 
     /// Stops a read's wait for a flush, and recalls the delegation that blocks it.

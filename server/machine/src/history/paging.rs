@@ -66,7 +66,7 @@ impl<'a> Paging<'a> {
     pub fn finish(self, outcome: &mut Outcome) -> Result<(), Refusal> {
         let Some(cutoff) = self.cutoff else { return Ok(()) };
         let (is_empty, end) = match outcome {
-            Outcome::Listing(listing) => (listing.entries.is_empty(), &mut listing.end),
+            Outcome::Listing(listing) => (listing.entries.is_empty() && listing.omitted.is_none(), &mut listing.end),
             Outcome::Extents { extents, end, .. } => (extents.is_empty(), end),
             Outcome::Fingerprints { fingerprints, end } => (fingerprints.is_empty(), end),
             Outcome::Listings { listings, busy } => {

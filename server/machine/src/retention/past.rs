@@ -30,7 +30,7 @@ impl Retention {
         let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
         let session = &sessions.live()[&to.session];
         txn.results.effects.push(Effect::Answer {
-            to: session.peer(to.session),
+            to: sessions.reader(to.session).expect("a request's session lives"),
             number: to.number,
             request: to.request,
             after_checkpoint: None,
@@ -42,7 +42,7 @@ impl Retention {
         });
     }
 
-    fn read_at(
+    pub fn read_at(
         &mut self,
         txn: &mut Transaction,
         view: &PastView,

@@ -122,6 +122,7 @@ impl Sessions {
     pub fn remove_session(&mut self, id: SessionId) -> Option<Session> {
         let session = self.state.live.remove(&id)?;
         self.retained.forget(id);
+        self.state.early.forget(id);
         self.state.authors.remove(&id);
         Some(session.into_inner())
     }

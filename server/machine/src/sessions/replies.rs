@@ -178,8 +178,8 @@ impl Sessions {
     fn send(&mut self, results: &mut Results, to: ReplyTo, reply: Reply, payload: Bytes) {
         self.set_held(to, false);
         // An ended session gets no replies. Its successor receives the results.
-        if let Some(session) = self.state.live.get(&to.session) {
-            let mut effect = reply_effect(session.peer(to.session), to.number, to.request, reply);
+        if let Some(reader) = self.reader(to.session) {
+            let mut effect = reply_effect(reader, to.number, to.request, reply);
             if let Effect::Answer { payload: empty, .. } = &mut effect {
                 *empty = payload;
             }

@@ -40,6 +40,8 @@ pub struct Access {
     pub quota_namespace: NamespaceId,
     /// The member's role has changed, and the session is returning its delegations.
     pub is_outdated: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_compression: bool,
 }
 
 pub type SessionAuthors = BTreeMap<SessionId, AuthorId>;
@@ -167,6 +169,10 @@ impl Scope {
 }
 
 impl Access {
+    fn new(scope: Scope, quota_namespace: NamespaceId) -> Access {
+        Access { scope, quota_namespace, is_outdated: false, accepts_compression: false }
+    }
+
     pub fn role(&self) -> Role {
         self.scope.member.map_or(Role::Owner, |(_, role)| role)
     }
@@ -175,7 +181,7 @@ impl Access {
 /// The rights that a ticket gives now, or `None` if they were revoked.
 pub fn admit(txn: &mut Transaction, secrets: &ClusterKey, ticket: &Ticket, encrypted: &[u8]) -> Option<Access> {
     if !txn.ctx.has(Feature::Accounts) {
-        return Some(Access { scope: Scope::default(), quota_namespace: ticket.namespace, is_outdated: false });
+        return Some(Access::new(Scope::default(), ticket.namespace));
     }
     let scope: Scope = open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], encrypted).ok()?;
     let is_member = match (txn.rows.share(ticket.namespace), scope.member) {
@@ -183,7 +189,7 @@ pub fn admit(txn: &mut Transaction, secrets: &ClusterKey, ticket: &Ticket, encry
         (share, member) => share.is_none() && member.is_none(),
     };
     let is_valid = is_member && !is_revoked(&mut txn.rows, &ticket.user, scope.credential.as_ref(), ticket.user_seen);
-    is_valid.then(|| Access { scope, quota_namespace: txn.rows.quota_namespace(ticket.namespace), is_outdated: false })
+    is_valid.then(|| Access::new(scope, txn.rows.quota_namespace(ticket.namespace)))
 }
 
 /// Whether a login that read the user's row at `seen` has been revoked.
@@ -214,6 +220,8 @@ fn role_for_command(command: &Command) -> Role {
         ) => Role::Writer,
         Command::Past { .. }
         | Command::Barrier
+        // Each item is checked alone.
+        | Command::Batch(_)
         | Command::Feed(_)
         | Command::History(
             HistoryRequest::Resolve(_)

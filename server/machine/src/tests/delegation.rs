@@ -609,6 +609,7 @@ fn a_locally_created_directory_is_delegated_despite_unconfirmed_invalidations() 
             done_in: None,
             lender: None,
             assumes: None,
+            may_be_early: false,
         };
         let record = world.sealed_request(&a, a.number, &request, &[]);
         world.effects(&record);

@@ -98,6 +98,7 @@ fn batched_changes_behave_like_separate_requests() {
             done_in: None,
             lender: None,
             assumes: None,
+            may_be_early: false,
         };
         let record = one.sealed_request(&a, a.number, &request, &payload);
         replies(&one.effects(&record), a.id).remove(0).1

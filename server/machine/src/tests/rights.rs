@@ -96,7 +96,8 @@ impl World {
         let scope = Scope { credential, member: role.map(|role| (home, role)) };
         let encrypted = scope.encrypt_with(&self.secrets, &ticket).expect("small");
         let head = Head { kind: Kind::Open, namespace, epoch: self.epoch, sender: ticket.session.0, number: 0 };
-        let open = Open { predecessors: Vec::new(), delegable: id >= DELEGABLE, is_eager: false };
+        let open =
+            Open { predecessors: Vec::new(), delegable: id >= DELEGABLE, is_eager: false, accepts_compression: false };
         let last = seal(&ticket.key, &head, &to_server(), &open, &encrypted).expect("small").record;
         self.effects(&last);
         let client = Client { id: ticket.session, namespace, key: ticket.key, number: 0, last };

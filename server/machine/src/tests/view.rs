@@ -5,7 +5,7 @@ use proto::message::Cursor;
 
 fn page(world: &mut World, c: &mut Client, after: Option<Cursor>, limit: u32) -> (Vec<Name>, bool) {
     match world.call(c, Op::View(View::Readdir { dir: ROOT, after, limit })) {
-        Ok(Outcome::Listing(Listing { dir, entries, end })) => {
+        Ok(Outcome::Listing(Listing { dir, entries, end, .. })) => {
             assert_eq!(dir.ino, ROOT);
             (entries.into_iter().map(|listed| listed.name).collect(), end)
         }

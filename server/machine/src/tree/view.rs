@@ -13,6 +13,7 @@ use proto::message::{
 };
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The most entries or extents in one reply.
 const MAX_PAGE: u32 = 1000;
@@ -34,6 +35,7 @@ const MAX_TARGETS_BYTES: usize = 100_000;
 const MAX_EXTENTS_BYTES: usize = 400_000;
 /// The most chunk content from rows that accompanies one page of extents.
 const INLINE_BYTES: usize = 256 * 1024;
+const ALL_HASHES: Range<u64> = 0..Cursor::END;
 
 /// The space that remains for listings in one reply.
 struct ReplyBudget {
@@ -106,7 +108,16 @@ pub fn view(txn: &mut Transaction, view: &View, others: &dyn Others) -> Result<(
         View::Lookup { dir, name } => Outcome::Entry(lookup(txn, *dir, name)?),
         View::Getattr { ino } => getattr(txn, *ino)?,
         View::Readdir { dir, after, limit } => {
-            Outcome::Listing(readdir(txn, *dir, after.as_ref(), &mut ReplyBudget::new(*limit), others)?)
+            Outcome::Listing(readdir(txn, *dir, after.as_ref(), &ALL_HASHES, &mut ReplyBudget::new(*limit), others)?)
+        }
+        View::Scan { dir, after, hashes, limit, sieve } => {
+            let page = readdir(txn, *dir, after.as_ref(), hashes, &mut ReplyBudget::new(*limit), others);
+            txn.results.grants.clear();
+            let mut page = page?;
+            if let Some(sieve) = sieve {
+                sieve.apply(&mut page);
+            }
+            Outcome::Listing(page)
         }
         View::Walk { dirs, limit } => walk(txn, dirs, *limit, others),
         View::Lookups { dir, names } => Outcome::Listing(lookups(txn, *dir, names, others)?),
@@ -148,7 +159,7 @@ pub fn lookup_path(txn: &mut Transaction, path: &PathLookup, others: &dyn Others
             break;
         }
     }
-    Ok((Outcome::Listing(Listing { dir, entries, end: true }), Bytes::new()))
+    Ok((Outcome::Listing(Listing::new(dir, entries, true)), Bytes::new()))
 }
 
 /// Reads a directory's attributes and grants its lease, which also covers the absence of names.
@@ -208,7 +219,7 @@ fn walk(txn: &mut Transaction, dirs: &[Ino], limit: u32, others: &dyn Others) ->
     {
         budget.take(b"");
         let (reads, grants) = (txn.results.reads.len(), txn.results.grants.len());
-        let listing = readdir(txn, dir, None, &mut budget, others).ok();
+        let listing = readdir(txn, dir, None, &ALL_HASHES, &mut budget, others).ok();
         let is_free = !others.would_block(&txn.results.reads[reads..]);
         match listing {
             Some(_) if !is_free => busy.push(dir),
@@ -231,6 +242,7 @@ fn readdir(
     txn: &mut Transaction,
     dir: Ino,
     from: Option<&Cursor>,
+    hashes: &Range<u64>,
     budget: &mut ReplyBudget,
     others: &dyn Others,
 ) -> Result<Listing, Refusal> {
@@ -239,13 +251,17 @@ fn readdir(
     let start = match from {
         // No name contains a zero byte, so this is just after the cursor's own row.
         Some(cursor) => [dirent_key(dir, cursor), vec![0]].concat(),
-        None => all.clone(),
+        None if hashes.start == 0 => all.clone(),
+        None => [&all[..], &hashes.start.to_be_bytes()].concat(),
     };
     let mut found = Vec::new();
     let mut end = true;
     txn.rows.scan(&start, &prefix_end(&all), &mut |key, value| {
         // The table, directory and hash precede the name.
-        let name = &key[all.len() + 8..];
+        let (hash, name) = key[all.len()..].split_first_chunk().expect("an entry's key has its name's hash");
+        if u64::from_be_bytes(*hash) >= hashes.end {
+            return false;
+        }
         if !budget.take(name) {
             end = false;
             return false;
@@ -286,7 +302,7 @@ fn listing(
         let target = (attr.kind == FileKind::Symlink).then(|| target(&mut txn.rows, attr.ino));
         entries.push(Listed { name, attr, target: target.filter(|target| budget.take_target(target)) });
     }
-    Listing { dir, entries, end }
+    Listing::new(dir, entries, end)
 }
 
 fn readlink(txn: &mut Transaction, ino: Ino) -> Result<Outcome, Refusal> {

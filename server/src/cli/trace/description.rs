@@ -5,9 +5,9 @@ mod accounts;
 
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Admin, Attr, AttrChange, Delete, Envelope, Extension, FeedRequest, Heartbeat, Lease, Listing, Lock, LockOp,
-    LockOwner, LockRange, Locked, NewContent, NewUser, Notification, Op, Open, Outcome, Owner, Piece, Progress, Quota,
-    Refusal, Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
+    Acked, Admin, Attr, AttrChange, BatchItem, Delete, Envelope, Extension, FeedRequest, Heartbeat, Lease, Listing,
+    Lock, LockOp, LockOwner, LockRange, Locked, NewContent, NewUser, Notification, Op, Open, Outcome, Owner, Piece,
+    Progress, Quota, Refusal, Reply, Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
 use serde::{Serialize, Serializer};
@@ -72,6 +72,19 @@ impl Description {
         std::iter::once(first).chain(then).collect()
     }
 
+    /// Describes a request with an extension, or each item of a batch.
+    pub(super) fn extended(envelope: &Envelope) -> Vec<Description> {
+        let Extension::Batch(batch) = &envelope.extension else { return vec![Description::envelope(envelope)] };
+        let Some(items) = batch.items() else { return vec![Description::new("invalid_batch")] };
+        let describe = |item: BatchItem| match item.extension {
+            Some(extension) => {
+                Description::envelope(&Envelope::new(Request::bare(Acked::default(), item.time, item.op), extension))
+            }
+            None => Description::op(&item.op),
+        };
+        items.into_iter().map(|item| describe(item).with("batched", true)).collect()
+    }
+
     pub(super) fn envelope(envelope: &Envelope) -> Description {
         match &envelope.extension {
             Extension::At { mark, .. } => Description::op(&envelope.request.op).with("mark", mark.id.0),
@@ -130,7 +143,7 @@ impl Description {
         match view {
             View::Lookup { dir, name } => Description::new("lookup").with("dir", *dir).with("name", name),
             View::Getattr { ino } => Description::new("getattr").with("ino", *ino),
-            View::Readdir { dir, after, limit } => Description::new("readdir")
+            View::Readdir { dir, after, limit } | View::Scan { dir, after, limit, .. } => Description::new("readdir")
                 .with("dir", *dir)
                 .with_some("after", after.as_ref().map(|after| &after.name))
                 .with("limit", *limit),
@@ -367,7 +380,7 @@ impl Description {
         Description::new("refused").with("why", format!("{refusal:?}"))
     }
 
-    fn listing(Listing { dir, entries, end }: &Listing) -> Description {
+    fn listing(Listing { dir, entries, end, .. }: &Listing) -> Description {
         Description::new("listing")
             .with("dir", dir.ino)
             .with("entries", list(entries, |entry| (&entry.name).into()))

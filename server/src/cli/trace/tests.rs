@@ -4,6 +4,7 @@ use super::*;
 use bytes::Bytes;
 use kfs_machine::seal_ticket;
 use proto::chunk::{SealedValue, WrappedKey};
+use proto::message::Reply;
 use proto::message::{
     Acked, Delete, FileKind, Lease, NewInode, Op, Owner, Piece, Refusal, ServerRecord, Source, Upload, UserName, View,
     WriteAt,
@@ -70,7 +71,7 @@ impl LogBuilder {
             Kind::Open,
             SESSION.0,
             0,
-            &Open { predecessors: Vec::new(), delegable: false, is_eager: false },
+            &Open { predecessors: Vec::new(), delegable: false, is_eager: false, accepts_compression: false },
             &sealed,
         )
     }

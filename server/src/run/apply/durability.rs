@@ -9,7 +9,7 @@ use crate::state::traffic::Traffic;
 use crate::storage::packs::Packs;
 use bytes::Bytes;
 use kfs_kafka::sockets::incidents;
-use kfs_machine::effect::Effect;
+use kfs_machine::effect::{Applied, Effect};
 use kfs_machine::is_referenced;
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
@@ -20,24 +20,27 @@ use proto::message::Outcome;
 use proto::seal::hash_of;
 use tokio::time::Instant;
 
-/// Adds a report to each reply in `effects` whose request in `record` carries a query, and notes clients' versions.
+/// Adds a report to each reply whose request carries a query, and notes clients' versions.
 pub fn add_reports(
     partition: &mut Partition,
     packs: &Packs,
     traffic: &Traffic,
     record: &Bytes,
-    effects: &mut [Effect],
+    applied: &mut Applied,
     now: Instant,
 ) -> Result<(), ServerError> {
     let mut parsed: Option<Vec<Frame>> = None;
-    for effect in effects {
+    for effect in &mut applied.effects {
         let Effect::Answer { to, number, request, answer, payload, after_checkpoint } = effect else { continue };
         if !matches!(answer.result, Ok(Outcome::Done)) || !payload.is_empty() {
             continue;
         }
         let frames = parsed.get_or_insert_with(|| frames(record.clone()).unwrap_or_default());
         // The hash identifies the frame that the state machine has authenticated.
-        let frame = frames.iter().find(|frame| frame.header().number == number.0 && frame.hash() == *request);
+        let frame = frames
+            .iter()
+            .chain(&applied.early)
+            .find(|frame| frame.header().number == number.0 && frame.hash() == *request);
         let Some(sent) = frame.map(Frame::payload) else { continue };
         if let Some(version) = client_version(&sent) {
             traffic.set_version(to.session, version);

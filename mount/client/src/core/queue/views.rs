@@ -11,6 +11,7 @@ pub(super) fn inodes_read(view: &View) -> Option<&[Ino]> {
         View::Lookup { dir, .. }
         | View::Lookups { dir, .. }
         | View::Readdir { dir, .. }
+        | View::Scan { dir, .. }
         | View::Fingerprints { dir, .. } => Some(slice::from_ref(dir)),
         View::Walk { dirs, .. } => Some(dirs),
         View::Getattr { ino }

@@ -45,17 +45,20 @@ pub(super) enum Append {
 /// Sending pauses while this many bytes await the log's acknowledgement; a single request may be larger. They take 4 s
 /// at 1 Mbit/s, and librdkafka resends after 10 s.
 const MAX_QUEUED_BYTES: usize = 512 << 10;
+/// Keeps one more connection busy, which moves about half of this per round trip.
+const BYTES_PER_EXTRA_CONNECTION: usize = 192 << 10;
 
 /// One session's requests in flight, by number.
 pub(super) struct InFlightRequests<W> {
     all: BTreeMap<RequestNo, InFlight<W>>,
     /// The size of the records that the log has not acknowledged.
     queued_bytes: usize,
+    pub(super) extra_connections: usize,
 }
 
 impl<W> Default for InFlightRequests<W> {
     fn default() -> Self {
-        InFlightRequests { all: BTreeMap::new(), queued_bytes: 0 }
+        InFlightRequests { all: BTreeMap::new(), queued_bytes: 0, extra_connections: 0 }
     }
 }
 
@@ -69,7 +72,7 @@ impl<W> Deref for InFlightRequests<W> {
 
 impl<W> InFlightRequests<W> {
     pub(super) fn has_capacity(&self) -> bool {
-        self.queued_bytes < MAX_QUEUED_BYTES
+        self.queued_bytes < MAX_QUEUED_BYTES + self.extra_connections * BYTES_PER_EXTRA_CONNECTION
     }
 
     pub(super) fn insert(&mut self, number: RequestNo, flight: InFlight<W>) {
@@ -148,7 +151,7 @@ impl<W> InFlight<W> {
         self.append = Append::Queued;
         let frame = self.record.clone();
         let journaled = self.entry.all().filter_map(|entry| entry.journaled).collect();
-        Action::Send { number, frame, journaled, is_resend: true }
+        Action::Send { number, frame, journaled, is_resend: true, is_unordered: false }
     }
 
     /// When to resend the request. Never while its append is pending, which takes seconds on a slow link. Replies to

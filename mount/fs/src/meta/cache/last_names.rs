@@ -70,7 +70,7 @@ impl LastNames {
     }
 
     /// Replaces the names in the range of a page that starts after the hash `after` and was read at `at`.
-    pub fn set_page(&mut self, after: u64, Listing { dir, entries, end }: &Listing, at: Position) {
+    pub fn set_page(&mut self, after: u64, Listing { dir, entries, end, .. }: &Listing, at: Position) {
         let to = if *end { u64::MAX } else { entries.last().map_or(after, |last| last.cursor().hash) };
         self.update(dir.ino, |dir, usage| {
             let is_late = at < dir.changed_at;
@@ -176,7 +176,7 @@ mod tests {
 
     fn page(numbers: &[u64], end: bool) -> Listing {
         let listed = |&number: &u64| Listed { name: name(number).name, attr: attr(Ino(number)), target: None };
-        Listing { dir: attr(DIR), entries: numbers.iter().map(listed).collect(), end }
+        Listing::new(attr(DIR), numbers.iter().map(listed).collect(), end)
     }
 
     fn at(offset: u64) -> Position {

@@ -322,7 +322,7 @@ fn local_name_changes_are_overlaid_on_an_earlier_listing() {
         let mut entries: Vec<Listed> =
             [&gone, &kept].map(|name| Listed { name: name.clone(), attr: attr(ino), target: None }).to_vec();
         entries.sort_by_key(Listed::cursor);
-        Listing { dir: dir(ino), entries, end: true }
+        Listing::new(dir(ino), entries, true)
     };
     let granted = [DIR, ELSEWHERE].map(Lease::Dir);
     setup.update(2, 1, &granted[..1], |update| update.name(DIR, &gone, Some((FILE, FileKind::File))));
@@ -356,7 +356,7 @@ fn a_locally_removed_name_is_unknown_under_a_new_lease() {
     assert!(lookup(&removed).is_none() && lookup(&made).is_none());
     // A listing from between the removal and the create arrives late.
     let dir = Attr { ino: DIR, kind: FileKind::Dir, ..attr(DIR) };
-    let listing = Listing { dir, entries: Vec::new(), end: true };
+    let listing = Listing::new(dir, Vec::new(), true);
     setup.update(8, 5, &[Lease::Dir(DIR)], |update| update.page(None, &listing));
     assert!(matches!(lookup(&removed), Some(Found::Absent)) && matches!(lookup(&made), Some(Found::Inode(FILE))));
 }

@@ -173,7 +173,7 @@ impl CacheUpdate<'_> {
 
     /// Caches a page of a listing: all names from `after` to the page's last entry.
     pub fn page(&mut self, after: Option<&Cursor>, listing: &Listing) {
-        let Listing { dir, entries, end } = listing;
+        let Listing { dir, entries, end, .. } = listing;
         self.attr(dir);
         for entry in entries {
             self.attr(&entry.attr);
@@ -209,7 +209,7 @@ impl CacheUpdate<'_> {
     }
 
     /// Caches a batched lookup. The listing holds those `names` that exist.
-    pub fn lookups(&mut self, names: &[Name], Listing { dir, entries, end }: &Listing) {
+    pub fn lookups(&mut self, names: &[Name], Listing { dir, entries, end, .. }: &Listing) {
         let mut entries = entries.iter().peekable();
         for name in names {
             match entries.next_if(|entry| entry.name == *name) {

@@ -8,6 +8,7 @@ use crate::sockets::Direction;
 use crate::sockets::client::Callbacks;
 use crate::sockets::native::Native;
 use crate::view::cluster::Cluster;
+use crate::view::link::Channel;
 use kfs_base::mutex::lock;
 use proto::log::Topic;
 use rdkafka::producer::{Producer as _, PurgeConfig};
@@ -25,8 +26,8 @@ struct State {
 }
 
 impl Lanes {
-    pub fn new(cluster: &Cluster) -> Lanes {
-        Lanes(Mutex::new(State { pool: Pool::new(cluster, Direction::Up), target: None }))
+    pub fn new(cluster: &Cluster, is_bulk: bool) -> Lanes {
+        Lanes(Mutex::new(State { pool: Pool::new(cluster, Channel::new(Direction::Up, is_bulk)), target: None }))
     }
 
     /// The client with the fewest records in flight.
@@ -44,6 +45,9 @@ impl Lanes {
 
     /// Runs on the polling threads of the producer and of its lanes.
     pub fn maintain(&self, owner: &Arc<Producer>) {
+        if lock(&self.0).target.is_none() {
+            return;
+        }
         let first = owner.current();
         let mut state = lock(&self.0);
         let Some((first, (topic, partition))) = first.zip(state.target) else { return state.pool.close_all(false) };
@@ -59,7 +63,8 @@ impl Lanes {
             }
         });
         let has_grown = state.pool.lanes().len() > before && !state.pool.is_opening();
-        if has_grown && first.producer.in_flight_count() > MAX_FIRST_BACKLOG {
+        // A purge would fail the requests that must keep their order.
+        if has_grown && owner.is_bulk && first.producer.in_flight_count() > MAX_FIRST_BACKLOG {
             // The purged records are sent again, and so spread over the lanes. librdkafka reconnects if it was in the
             // middle of one, so a lane, which that would end, is never purged.
             first.producer.purge(PurgeConfig::default().queue().non_blocking());

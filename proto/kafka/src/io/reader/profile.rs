@@ -46,6 +46,11 @@ impl Profile {
         Profile { fetch_size, ..self }
     }
 
+    /// A lane changes its offset often, and the next fetch would wait behind a long poll.
+    pub fn for_lane(self) -> Profile {
+        if self.kind == Kind::LongPoll { Profile { kind: Kind::Control, ..self } } else { self }
+    }
+
     pub fn fetch_bytes(self) -> &'static str {
         match self.fetch_size {
             FetchSize::Small => SMALL_FETCH_BYTES,

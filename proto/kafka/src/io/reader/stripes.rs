@@ -14,6 +14,7 @@ use crate::sockets::Direction;
 use crate::sockets::client::{Callbacks, serve_events};
 use crate::sockets::warm_up;
 use crate::view::cluster::Cluster;
+use crate::view::link::Channel;
 use plan::{Plan, Slice};
 use proto::log::{Sink, Topic};
 use rdkafka::consumer::Consumer as _;
@@ -61,8 +62,8 @@ struct Lane {
 struct Irregular;
 
 impl Stripes {
-    pub fn new(cluster: &Cluster) -> Stripes {
-        Stripes { pool: Pool::new(cluster, Direction::Down), active: None }
+    pub fn new(cluster: &Cluster, is_bulk: bool) -> Stripes {
+        Stripes { pool: Pool::new(cluster, Channel::new(Direction::Down, is_bulk)), active: None }
     }
 
     pub fn is_active(&self) -> bool {
@@ -76,6 +77,11 @@ impl Stripes {
 }
 
 impl Reader {
+    /// Whether the replies bring many small files. Lanes would only delay other replies.
+    pub(super) fn reads_replies_of_job(&self) -> bool {
+        self.next.keys().next().is_some_and(|(topic, _)| *topic == Topic::Replies) && self.stripes.pool.is_in_use()
+    }
+
     /// Opens lanes if they would help, and changes to them once two are ready.
     pub(super) fn consider_lanes(&mut self) {
         self.maintain_lanes();
@@ -138,6 +144,8 @@ impl Reader {
         drop(self.consumer.poll(Duration::ZERO));
         if !plan.has_backlog() {
             *progressed_at = Instant::now();
+        } else if !self.profile.is_bulk() {
+            pool.note_backlog();
         }
         for found in ends.try_iter().take(1) {
             found.map_err(|_| Irregular)?.into_iter().for_each(|(partition, end)| plan.note_end(partition, end));
@@ -158,7 +166,7 @@ impl Reader {
 
     fn maintain_lanes(&mut self) {
         self.stripes.pool.maintain(self.consumer.context(), || {
-            let (cluster, profile) = (self.cluster.clone(), self.profile);
+            let (cluster, profile) = (self.cluster.clone(), self.profile.for_lane());
             let partitions = Vec::from_iter(self.next.keys().copied());
             move |callbacks| Lane::open(&cluster, profile, &partitions, callbacks)
         });
