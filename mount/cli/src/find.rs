@@ -2,6 +2,7 @@
 
 mod delete;
 mod search;
+mod sieve;
 
 use super::failure::Usage;
 use super::list::{to_json, with_path};
@@ -139,7 +140,8 @@ impl FindArgs {
         let newer = if let Some(path) = newer { Some(tree.open(path).await?.attr.mtime) } else { None };
         let terminal = Terminal::default();
         let now = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
-        let search = Search { args: self, spellings, newer, now_nanos: now.into() };
+        let search =
+            Search { args: self, spellings, newer, now_nanos: now.into(), sieve: self.sieve(newer, now.into()) };
         let failures = &Failures::new(&terminal);
         let mut starts = Vec::new();
         let mut entries = std::pin::pin!(tree.open_all(paths));

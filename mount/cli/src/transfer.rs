@@ -66,6 +66,9 @@ pub(super) struct Flags {
     /// target needs consent; see --keep-newer.
     #[arg(short, long)]
     update: bool,
+    /// Like --update, but read every file again, even those that an earlier run has found equal.
+    #[arg(long)]
+    checksum: bool,
     /// Transfer at most RATE bytes of content per second, such as 500K or 2M.
     #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true, value_parser = Rate::parse_flag)]
     bwlimit: Rate,
@@ -179,7 +182,8 @@ impl Flags {
 
     /// The size of the named files, unless a flag may skip or slow down their upload.
     fn certain_upload_bytes(&self, sources: &[OsString]) -> u64 {
-        if self.update || self.copy.no_clobber || self.copy.dry_run || self.bwlimit != Rate::default() {
+        if self.update || self.checksum || self.copy.no_clobber || self.copy.dry_run || self.bwlimit != Rate::default()
+        {
             return 0;
         }
         let files = sources.iter().filter_map(|source| Path::new(source).symlink_metadata().ok());
@@ -193,9 +197,10 @@ impl Flags {
         work: impl AsyncFnOnce(Options<'_>, &Terminal) -> Result<()>,
     ) -> Result<()> {
         let own_files = own_files::list(config);
-        let Flags { ref copy, update, bwlimit } = *self;
+        let Flags { ref copy, update, checksum, bwlimit } = *self;
+        let update = update || checksum;
         let work = async |options: Options<'_>, terminal: &Terminal| {
-            work(Options { update, bwlimit, own_files: Some(&own_files), ..options }, terminal).await
+            work(Options { update, checksum, bwlimit, own_files: Some(&own_files), ..options }, terminal).await
         };
         copy.run(transfer, work).await
     }

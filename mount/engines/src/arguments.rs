@@ -3,7 +3,6 @@
 //! Jobs end as if they had run one by one, provided that each touches only the paths that it declares. Paths are
 //! compared by their spelling, without a request. So a shared folder and its path below `/Shared` count as separate trees.
 
-use crate::remote::VISITS_IN_FLIGHT;
 use futures_util::{Stream, StreamExt, stream};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -11,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use tokio::sync::watch;
 
 /// The most jobs that run, wait, or hold a result that the caller has not taken.
-pub const JOBS_IN_FLIGHT: usize = VISITS_IN_FLIGHT;
+pub const JOBS_IN_FLIGHT: usize = 256;
 
 /// Yields the results of the jobs in the order of `items`.
 ///

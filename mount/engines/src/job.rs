@@ -19,7 +19,8 @@ pub use node::{Check, Node, Place, Source, mtime_of, only_mtime};
 pub use removal::Removal;
 pub use spelling::ensure_spelled;
 
-use crate::remote::RemoteError;
+use crate::remote::listings::Listings;
+use crate::remote::{RemoteError, files_in_flight};
 use crate::report::{Failures, Reporter};
 use anyhow::{Error, Result};
 use indicatif::ProgressBar;
@@ -102,12 +103,17 @@ pub trait Selection {
 
     fn fate(&self, extra: Extra<'_>) -> Fate;
 
-    /// Whether two entries that are not directories have the same content.
+    /// Whether two entries that are not directories have the same content. Many comparisons run at once.
     async fn is_equal(&self, source: &Source, path: &Path, target: &Node) -> Result<bool>;
 
     /// Whether the target is a copy that kfs has made of this source, and that nobody has changed. It is not newer then.
     fn is_earlier_copy(&self, _source: &Source, _target: &Node) -> bool {
         false
+    }
+
+    /// The listings of remote targets that an earlier run has kept.
+    fn listings(&self) -> Option<&Listings> {
+        None
     }
 
     /// Whether a target that stays needs [`Carrier::adjust`] for more than the mode and time that the policy gives it.
@@ -143,6 +149,11 @@ pub trait Carrier {
 
     /// Updates a directory, or a file that has its source's content.
     async fn adjust(&self, step: &Step, attributes: Attributes) -> Result<()>;
+
+    /// How many entries it can work on at once.
+    fn in_flight(&self) -> usize {
+        files_in_flight()
+    }
 
     /// A file is copied only after those of earlier rounds have ended.
     fn round(&self, _step: &Step) -> usize {

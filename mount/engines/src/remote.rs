@@ -2,12 +2,14 @@
 //!
 //! Paths start at the user's root. Only links to shares are followed: other targets have a meaning only in a mount.
 
+pub mod bookmark;
 mod edit;
 mod entry;
 mod error;
 mod feed;
 pub mod git_marker;
 mod glob;
+pub mod listings;
 mod path;
 mod pipeline;
 pub mod place;
@@ -29,7 +31,7 @@ pub use path::{
     MAX_PATH_BYTES, MOVED_PREFIX, RESTORE_PREFIX, SCHEME, TEMPORARY_PREFIX, check_length, child, is_generated,
     is_moved, is_temporary, join, means_directory, moved_name, names, path_of, strip_scheme,
 };
-pub use pipeline::{files_in_flight, is_connection_failure, pipeline};
+pub use pipeline::{REQUESTS_IN_FLIGHT, files_in_flight, is_connection_failure, pipeline};
 pub(crate) use remove::refuse_dot;
 pub use transient::{is_short_lived, is_transient};
 pub(crate) use tree::{ExtentPage, Fetch, MOVE_XATTR_PREFIX, disarmed};

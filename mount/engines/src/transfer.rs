@@ -15,6 +15,7 @@ mod file_list;
 mod filter;
 pub mod flow;
 mod get;
+mod mirror;
 pub mod own_files;
 pub mod partial;
 mod put;
@@ -28,6 +29,7 @@ mod tops;
 mod unfinished;
 pub mod unnamed;
 pub mod upload;
+pub mod writers;
 
 pub use file_list::FileList;
 pub use filter::Filter;
@@ -63,6 +65,8 @@ pub struct Options<'a> {
     pub no_clobber: bool,
     /// Skip files whose content equals the target's.
     pub update: bool,
+    /// With `update`, read every file again, and trust nothing that earlier runs have found.
+    pub checksum: bool,
     /// Skip files whose target has a later mtime.
     pub keep_newer: bool,
     pub target: TargetMode,
@@ -91,6 +95,8 @@ pub struct Options<'a> {
     pub own_files: Option<&'a own_files::OwnFiles>,
     /// Replaces the index in the user's state directory.
     pub index: Option<&'a delta::Index>,
+    /// Replaces the user's state directory as the place for the record of `update`.
+    pub state_dir: Option<&'a Path>,
 }
 
 impl<'a> Options<'a> {

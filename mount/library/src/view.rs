@@ -5,12 +5,13 @@ use super::file::{File, pin};
 use super::{DirEntry, Error, ErrorKind, Metadata, Result, engine_kind, is_reserved};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
+use kfs_engines::arguments::JOBS_IN_FLIGHT;
 use kfs_engines::history::past;
 use kfs_engines::history::when::Moment;
 use kfs_engines::remote::place::Place;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{
-    Entry, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, gather, is_connection_failure, join, names, path_of, pipeline,
+    Entry, RemoteError, Tree, Visited, gather, is_connection_failure, join, names, path_of, pipeline,
 };
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::flow::{Flow, Rate};
@@ -157,9 +158,9 @@ impl View {
                     let result = file.read(range, &flow, |piece| Ok(sink.borrow_mut()(index, Ok(piece))?)).await;
                     result.or_else(|error| fail(path, &[index], error))
                 };
-                stream::iter(indices).map(&read).buffer_unordered(VISITS_IN_FLIGHT).try_collect::<()>().await
+                stream::iter(indices).map(&read).buffer_unordered(JOBS_IN_FLIGHT).try_collect::<()>().await
             };
-            stream::iter(files).map(&read_file).buffer_unordered(VISITS_IN_FLIGHT).try_collect::<()>().await
+            stream::iter(files).map(&read_file).buffer_unordered(JOBS_IN_FLIGHT).try_collect::<()>().await
         })
     }
 

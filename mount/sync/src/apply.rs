@@ -18,12 +18,14 @@ use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use journal::Journal;
 use kfs_engines::history::guesses::Guess;
-use kfs_engines::remote::{RemoteError, files_in_flight};
+use kfs_engines::remote::{REQUESTS_IN_FLIGHT, RemoteError};
+use kfs_engines::transfer::is_large;
 use kfs_engines::transfer::upload::Overwrite;
 use proto::message::{Delete, FileKind, Op, Upload, View};
 use proto::{Ino, Name};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::task::coop::{consume_budget, unconstrained};
 use transfers::Transfers;
 use unclosed::Overwrites;
 
@@ -56,9 +58,11 @@ impl Executor<'_> {
     /// Runs actions that are sorted by stage. All downloads of a stage share one flush.
     pub async fn run(&self, actions: &[Action], mut done: impl FnMut(&Action, Result<Update>)) -> Result<()> {
         for stage in actions.chunk_by(|one, next| one.stage() == next.stage()) {
-            let running = stream::iter(stage).map(async |action| (action, self.start(action).await));
-            let (mut running, mut downloads) = (running.buffer_unordered(files_in_flight()), Vec::new());
+            self.announce(stage);
+            let running = stream::iter(stage).map(async |action| (action, unconstrained(self.start(action)).await));
+            let (mut running, mut downloads) = (running.buffer_unordered(REQUESTS_IN_FLIGHT), Vec::new());
             while let Some((action, outcome)) = running.next().await {
+                consume_budget().await;
                 match outcome {
                     Ok(Outcome::Staged { staged, base, is_conflict }) => {
                         downloads.push((action, staged, base, is_conflict))
@@ -77,6 +81,17 @@ impl Executor<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Lets the client open connections for the small files. Large ones do that in the background.
+    fn announce(&self, actions: &[Action]) {
+        let Some(namespace) = self.remote.all().next() else { return };
+        let sizes = |to: Side| {
+            let copies = actions.iter().filter(move |action| matches!(action.step, Step::Copy(side) if side == to));
+            copies.map(move |action| node(&self.items[&action.path], to.other()).size).filter(|size| !is_large(*size))
+        };
+        self.transfers.uploads.flow().announce_uploads(&namespace.client, sizes(Side::Remote));
+        self.transfers.downloads.flow().announce_downloads(&namespace.client, sizes(Side::Local));
     }
 
     async fn start(&self, action: &Action) -> Result<Outcome> {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use kfs_base::escape::shown;
 use kfs_engines::remote::place::may_link_to_share;
 use kfs_engines::remote::{Child, Entry, RemoteError, Visited, child, is_generated, is_moved};
-use proto::message::{Attr, FileKind, Listed};
+use proto::message::{Attr, FileKind, Listed, Sieve};
 use proto::{Name, NamespaceId, Time};
 use std::ffi::OsStr;
 use std::rc::Rc;
@@ -20,6 +20,7 @@ pub struct Search<'a> {
     /// The modification time of the file that `--newer` names.
     pub newer: Option<Time>,
     pub now_nanos: i128,
+    pub sieve: Option<Sieve>,
 }
 
 pub enum Node {
@@ -86,7 +87,8 @@ impl Search<'_> {
             is_empty = children.is_empty();
             rows.extend(children.into_iter().filter(|_| self.descends(depth)).map(row).map(Box::new));
         } else {
-            dir.tree.scan(dir.attr.ino, add).await?;
+            let sifted = dir.tree.sift(dir.attr.ino, self.sieve.as_ref(), add).await?;
+            is_empty &= sifted.files == 0;
         }
         while !links.is_empty() {
             let batch = links.split_off(links.len().saturating_sub(LINKS_PER_BATCH));

@@ -12,7 +12,7 @@ use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
 use super::survey::{Pair, Survey};
 use super::{Carrier, Check, Copied, Effect, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, quota};
 use crate::remote::session::SessionError;
-use crate::remote::{Advised, RemoteError, Tree, VISITS_IN_FLIGHT, files_in_flight};
+use crate::remote::{Advised, REQUESTS_IN_FLIGHT, RemoteError, Tree, VISITS_IN_FLIGHT};
 use crate::report::Work;
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use futures_util::{StreamExt, stream};
@@ -24,6 +24,7 @@ use proto::message::Refusal;
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use tokio::task::coop::{consume_budget, unconstrained};
 
 /// Files that exceed the quota together are tried again this many at a time, and then alone.
 const RETRIES_IN_FLIGHT: usize = 8;
@@ -128,8 +129,9 @@ impl<'a> Run<'a> {
             // The failure below a kept directory has been named.
             batch.retain(|step| !kept.contains(&step.path));
             let remove = |step| async move { (step, self.moved.unless_moved(step, self.remove_one(step)).await) };
-            let mut results = stream::iter(batch).map(remove).buffered(VISITS_IN_FLIGHT);
+            let mut results = stream::iter(batch).map(remove).map(unconstrained).buffered(REQUESTS_IN_FLIGHT);
             while let Some((step, result)) = results.next().await {
+                consume_budget().await;
                 progress.inc(1);
                 step.ends.is_removed.set(matches!(result, Ok(Some(_))));
                 match result {
@@ -147,7 +149,6 @@ impl<'a> Run<'a> {
     }
 
     async fn remove_one(&self, step: &Step) -> Result<bool> {
-        tokio::task::coop::consume_budget().await;
         let node = step.ends.folder.as_ref().or(step.ends.target.as_ref());
         let (node, dir) = node.zip(step.dir()).expect("only a listed entry is deleted");
         if self.will_change(step) {
@@ -246,10 +247,10 @@ impl<'a> Run<'a> {
         work: impl Fn(&'s Step) -> F,
     ) -> Result<()> {
         let attempt = |step| self.moved.unless_moved(step, work(step));
-        let mut results = stream::iter(steps).map(attempt).buffer_unordered(in_flight);
+        let mut results = stream::iter(steps).map(attempt).map(unconstrained).buffer_unordered(in_flight);
         while let Some(result) = results.next().await {
             self.check(result.map(drop))?;
-            tokio::task::coop::consume_budget().await;
+            consume_budget().await;
         }
         Ok(())
     }
@@ -262,7 +263,7 @@ impl<'a> Run<'a> {
 impl<S: Selection, C: Carrier> Writes<'_, S, C> {
     /// Returns the steps that lack their directory, or whose target is still in the way.
     async fn write<'s>(&self, steps: Vec<&'s Step>) -> Result<Vec<&'s Step>> {
-        let (run, in_flight) = (self.run, files_in_flight());
+        let (run, in_flight) = (self.run, self.carrier.in_flight());
         let mut waiting = Vec::new();
         let mut ready = |steps: Vec<&'s Step>| {
             let is_free = |step: &Step| step.action != Action::Displace || step.ends.is_removed.get();
@@ -284,7 +285,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
     async fn write_files(&self, files: Vec<&Step>) -> Result<()> {
         let run = self.run;
         let (equal, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|it| it.action == Action::Equal);
-        run.each(equal, files_in_flight(), |step| self.adjust(step, run.job.attributes(step))).await?;
+        run.each(equal, self.carrier.in_flight(), |step| self.adjust(step, run.job.attributes(step))).await?;
         let asks = |step: &&Step| step.action == Action::ReplaceNewer;
         let (newer, files): (Vec<_>, Vec<_>) = files.into_iter().partition(asks);
         self.copy_all(files).await?;
@@ -322,7 +323,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
             step.has_dir_source() && (job.policy.preserves || job.policy.is_exact) && (is_outdated || new != old)
         };
         let finish = |step| self.adjust(step, Attributes { mode: None, ..job.attributes(step) });
-        self.run.each(steps.iter().filter(needs_times), files_in_flight(), finish).await
+        self.run.each(steps.iter().filter(needs_times), self.carrier.in_flight(), finish).await
     }
 
     async fn adjust(&self, step: &Step, attributes: Attributes) -> Result<()> {
@@ -364,7 +365,7 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
                 copied => copied,
             }
         };
-        run.each(files, files_in_flight(), copy).await?;
+        run.each(files, self.carrier.in_flight(), copy).await?;
         let mut refused = refused.take();
         let bytes = |facts: Option<&plan::Facts>| i128::from(facts.map_or(0, |facts| facts.bytes));
         refused.sort_by_key(|(step, _)| bytes(step.source.as_ref()) - bytes(step.replaced()));

@@ -1,6 +1,7 @@
 //! Lists and changes single entries, on the local disk or in the remote tree.
 
 use super::plan::{Attributes, Facts, Kind};
+use crate::remote::listings::{Listings, list};
 use crate::remote::place::{is_link_target, lookup, may_link_to_share};
 use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, names};
 use crate::report::{Reporter, Vanished};
@@ -229,7 +230,7 @@ impl Place {
     }
 
     /// Lists about `limit` entries of the directory at `path`. Local lookups are cheap, so only `usize::MAX` lists there.
-    pub(super) async fn list(&self, path: &Path, limit: usize) -> Result<Listing> {
+    pub(super) async fn list(&self, path: &Path, limit: usize, kept: Option<&Listings>) -> Result<Listing> {
         let Place::Remote(tree, dir) = self else {
             let is_complete = limit == usize::MAX;
             let mut entries = BTreeMap::new();
@@ -242,8 +243,7 @@ impl Place {
             }
             return Ok(Listing { entries, is_complete });
         };
-        let listed = tree.scan_up_to(*dir, limit).await?;
-        let is_complete = listed.len() < limit;
+        let (listed, is_complete) = list(kept, tree, path.as_os_str(), *dir, limit).await?;
         let children = tree.classify(path.as_os_str(), listed).await?.into_iter();
         let entries = children.map(|(name, child)| (OsStr::from_bytes(name.as_bytes()).to_owned(), child.into()));
         Ok(Listing { entries: entries.collect(), is_complete })

@@ -3,7 +3,7 @@
 use super::node::Listing;
 use super::plan::{Action, Facts, Obstacle};
 use super::{Dir, Ends, Extra, Fate, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, Top, spelling};
-use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, files_in_flight, walk};
+use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, walk};
 use crate::report::Work;
 use anyhow::{Context, Result, anyhow};
 use futures_util::future::{OptionFuture, try_join_all};
@@ -16,7 +16,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use tokio::sync::Semaphore;
 
 /// A job that deletes nothing first lists this much of a target directory.
 const FIRST_LISTED: usize = 128;
@@ -28,8 +27,6 @@ const OWN_PREFIX: &[u8] = b".kfs-";
 pub(super) struct Survey<'a, S> {
     job: &'a Job<'a>,
     selection: &'a S,
-    /// A comparison can hold a file open.
-    comparisons: Semaphore,
 }
 
 /// One path on both sides.
@@ -139,12 +136,10 @@ impl Pair {
 
 impl<'a, S: Selection> Survey<'a, S> {
     pub fn new(job: &'a Job<'a>, selection: &'a S) -> Self {
-        Survey { job, selection, comparisons: Semaphore::new(files_in_flight()) }
+        Survey { job, selection }
     }
 
     async fn visit(&self, pair: Pair) -> Result<Visited<Pair, Step>> {
-        // A local tree never waits, so Ctrl-C would not be handled.
-        tokio::task::coop::consume_budget().await;
         let path = pair.path.clone();
         let is_extra = pair.sources.is_empty();
         match self.examine(pair).await {
@@ -266,7 +261,6 @@ impl<'a, S: Selection> Survey<'a, S> {
         let decide = |is_equal| self.job.policy.decide(&facts, target.as_ref(), pair.above.is_none(), is_equal);
         let is_equal = match &pair.target {
             Some(target) if decide(true) != decide(false) => {
-                let _permit = self.comparisons.acquire().await;
                 Box::pin(self.selection.is_equal(source, &pair.path, target)).await?
             }
             _ => false,
@@ -297,7 +291,7 @@ impl<'a, S: Selection> Survey<'a, S> {
         let deletes = self.job.policy.deletes();
         let limit = if deletes { usize::MAX } else { FIRST_LISTED };
         let dirs = pair.sources.iter().filter(|_| step.has_dir_source());
-        let listing = OptionFuture::from(existing.as_ref().map(|dir| list(dir, &pair.path, limit)));
+        let listing = OptionFuture::from(existing.as_ref().map(|dir| self.list(dir, &pair.path, limit)));
         let (names, listing) = tokio::join!(self.list_sources(dirs, &pair.path), listing);
         let mut names = names?;
         let mut targets = BTreeMap::new();
@@ -353,10 +347,10 @@ impl<'a, S: Selection> Survey<'a, S> {
     ) -> Result<BTreeMap<OsString, Node>> {
         let is_local = matches!(dir, Place::Local);
         if !listing.is_complete && LISTED_PER_SOURCE * names.len() > FIRST_LISTED {
-            listing = list(dir, path, LISTED_PER_SOURCE * names.len()).await?;
+            listing = self.list(dir, path, LISTED_PER_SOURCE * names.len()).await?;
         }
         if is_local && !listing.is_complete && spelling::may_clash(names.keys()) {
-            listing = self.job.failures.check(list(dir, path, usize::MAX).await)?.unwrap_or_default();
+            listing = self.job.failures.check(self.list(dir, path, usize::MAX).await)?.unwrap_or_default();
         }
         // A local filesystem may ignore case, so its listing can have a target under another name.
         let is_unknown = |name: &OsString| (is_local || !listing.is_complete) && !listing.entries.contains_key(name);
@@ -385,10 +379,10 @@ impl<'a, S: Selection> Survey<'a, S> {
         }
         Ok(listing.entries)
     }
-}
 
-async fn list(dir: &Place, path: &Path, limit: usize) -> Result<Listing> {
-    dir.list(path, limit).await.with_context(|| format!("cannot list {}", shown(path)))
+    async fn list(&self, dir: &Place, path: &Path, limit: usize) -> Result<Listing> {
+        dir.list(path, limit, self.selection.listings()).await.with_context(|| format!("cannot list {}", shown(path)))
+    }
 }
 
 fn spared(path: PathBuf) -> Step {

@@ -1,5 +1,6 @@
 //! Walks the tree across shares. A share's folder is a directory, and every other link to a share is a symlink.
 
+use super::listings::{Listings, list};
 use super::tree::{Descent, Fetch};
 use super::{Destination, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, child, gather, is_moved, names, path_of};
 use anyhow::ensure;
@@ -140,12 +141,16 @@ impl From<Entry> for Child {
 impl Entry {
     /// A directory's entries, in no order.
     pub async fn children(&self) -> anyhow::Result<Vec<(Name, Child)>> {
+        self.children_from(None).await
+    }
+
+    /// [`Entry::children`] that may use the listing of an earlier run.
+    pub async fn children_from(&self, listings: Option<&Listings>) -> anyhow::Result<Vec<(Name, Child)>> {
         if self.is_virtual() {
             return Ok(self.virtual_children().await?);
         }
-        let mut entries = Vec::new();
-        let add = |entry: Listed| entries.extend((!is_moved(entry.name.as_bytes())).then_some(entry));
-        self.tree.scan(self.attr.ino, add).await?;
+        let (mut entries, _) = list(listings, &self.tree, &self.path, self.attr.ino, usize::MAX).await?;
+        entries.retain(|entry| !is_moved(entry.name.as_bytes()));
         Ok(self.tree.classify(&self.path, entries).await?)
     }
 

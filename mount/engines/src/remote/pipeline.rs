@@ -8,6 +8,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The desired limit on open files. A quarter of this many concurrent files fills the session's request window.
 const WANTED_DESCRIPTORS: u64 = 1024;
 
+/// How many entries to work on at once, if each takes a request but no descriptor. The session limits their rate.
+pub const REQUESTS_IN_FLIGHT: usize = 4096;
+
 /// How many files to work on at once: a quarter of the descriptor limit, which leaves the rest to connections and large
 /// files. Raises a low soft limit.
 pub fn files_in_flight() -> usize {

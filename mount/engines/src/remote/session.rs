@@ -88,7 +88,7 @@ impl Session {
         let is_batched = is_per_entry(&op, extension.as_ref());
         let request = Request::new(op).with_modifier(extension).assuming(assumes);
         let reply = match is_batched {
-            true => client.requests().call_batched(request, &wait_limit).await?,
+            true => client.requests().call_batched(request.joinable(), &wait_limit).await?,
             false => client.requests().call(request, &wait_limit).await?,
         };
         Ok((reply.outcome, reply.payload))

@@ -4,6 +4,7 @@ mod content;
 mod descent;
 mod folders;
 mod guards;
+mod listing;
 mod refusals;
 mod shares;
 
@@ -19,19 +20,16 @@ use kfs_client::OpenInode;
 use kfs_client::reply::{Extents, ReplyType, Xattrs};
 use proto::chunk::SealedValue;
 use proto::message::{
-    Attr, Extension, Guard, HistoryRequest, Listed, Listing, Mark, Op, Outcome, Piece, Refusal, Source, StoredExtent,
-    Upload, Version, View, When,
+    Attr, Extension, Guard, HistoryRequest, Mark, Op, Outcome, Piece, Refusal, Source, StoredExtent, Upload, Version,
+    View, When,
 };
-use proto::{Ino, Name, Position};
+use proto::{Ino, Position};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
-const PAGE_ENTRIES: u32 = 1000;
-/// A walk's first page of each directory is small, because it requests hundreds at once.
-const FIRST_PAGE_ENTRIES: u32 = 128;
 /// The extents per page: as many as a restore can write with one request.
 const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
 /// The most full pages of listings to request at once. Each can take half a megabyte.
@@ -49,8 +47,8 @@ pub struct Tree {
     /// In a share that a path has entered through a symlink: the guard for that symlink.
     link: Option<Arc<Guard>>,
     shares: Arc<shares::OpenShares>,
-    /// The extents that came with [`Tree::open_file`]. Only the file's first read takes them.
-    first_page: Option<Arc<Mutex<Option<ExtentPage>>>>,
+    /// The extents that came with [`Tree::open_file`] or a prefetch. Only the file's first read takes them.
+    first_page: Option<Arc<FirstPage>>,
     /// Keeps the file of `first_page` readable, even if another client replaces it.
     _open: Option<Arc<OpenInode>>,
     /// The bytes that readers may have in flight. See [`Tree::reserve`].
@@ -63,6 +61,17 @@ pub struct ExtentPage {
     pub payload: Bytes,
     /// The offset of the next page.
     pub next: Option<u64>,
+}
+
+struct FirstPage {
+    page: Mutex<Option<ExtentPage>>,
+    has_content: bool,
+}
+
+impl FirstPage {
+    fn new(page: ExtentPage, has_content: bool) -> Arc<FirstPage> {
+        Arc::new(FirstPage { page: Mutex::new(Some(page)), has_content })
+    }
 }
 
 impl ExtentPage {
@@ -159,7 +168,7 @@ impl Tree {
             Some(attr) => attr,
             None => self.entry(path, Op::View(View::Getattr { ino: self.root })).await?,
         };
-        let first_page = found.page.map(|page| Arc::new(Mutex::new(Some(page))));
+        let first_page = found.page.map(|page| FirstPage::new(page, true));
         Ok(Entry {
             tree: Tree { first_page, _open: found.open.map(Arc::new), ..self.clone() },
             path: path.to_owned(),
@@ -191,66 +200,6 @@ impl Tree {
     ) -> Result<(Vec<Version>, Option<Position>), RemoteError> {
         let page = self.session.history(HistoryRequest::Versions { path: self.names(path)?, from }).await;
         page.map_err(RemoteError::call(path))
-    }
-
-    /// Every entry of the directory, page by page, until `each` fails.
-    pub async fn each_entry<E: From<RemoteError>>(
-        &self,
-        dir: Ino,
-        each: impl FnMut(Listed) -> Result<(), E>,
-    ) -> Result<(), E> {
-        self.list(dir, PAGE_ENTRIES, each).await
-    }
-
-    /// [`Tree::each_entry`] for callers that list many directories at once.
-    pub async fn scan(&self, dir: Ino, mut each: impl FnMut(Listed)) -> Result<(), RemoteError> {
-        let each = |entry| {
-            each(entry);
-            Ok(())
-        };
-        self.list(dir, FIRST_PAGE_ENTRIES, each).await
-    }
-
-    /// [`Tree::scan`] that stops at `limit` entries.
-    pub async fn scan_up_to(&self, dir: Ino, limit: usize) -> Result<Vec<Listed>, RemoteError> {
-        let mut entries = Vec::new();
-        let add = |entry| {
-            entries.push(entry);
-            if entries.len() < limit { Ok(()) } else { Err(None) }
-        };
-        match self.list::<Option<RemoteError>>(dir, FIRST_PAGE_ENTRIES, add).await {
-            Err(Some(error)) => Err(error),
-            _ => Ok(entries),
-        }
-    }
-
-    async fn list<E: From<RemoteError>>(
-        &self,
-        dir: Ino,
-        mut limit: u32,
-        mut each: impl FnMut(Listed) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let path = OsStr::new("(directory)");
-        let (mut after, mut reservation) = (None, None);
-        loop {
-            let page = View::Readdir { dir, after: after.take(), limit };
-            let Listing { entries, end, .. } = self.ask(path, Op::View(page)).await?;
-            after = entries.last().map(Listed::cursor);
-            entries.into_iter().try_for_each(&mut each)?;
-            if end || after.is_none() {
-                return Ok(());
-            }
-            if reservation.is_none() {
-                reservation = Some(self.reserve(READER_BYTES).await);
-                limit = PAGE_ENTRIES;
-            }
-        }
-    }
-
-    pub async fn entries(&self, dir: Ino) -> Result<BTreeMap<Name, Attr>, RemoteError> {
-        let mut entries = BTreeMap::new();
-        self.scan(dir, |entry| drop(entries.insert(entry.name, entry.attr))).await?;
-        Ok(entries)
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, RemoteError> {
@@ -286,8 +235,7 @@ impl Tree {
 
     /// One page of a file's extents, with the content of the small ones.
     pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
-        let take = |page: &Mutex<Option<ExtentPage>>| page.lock().ok()?.take_if(|page| page.attr.ino == ino);
-        if let Some(page) = self.first_page.as_deref().and_then(take).filter(|_| from == 0) {
+        if let Some(page) = self.take_first_page(ino, from, true) {
             return Ok(page);
         }
         self.extent_page(path, View::Extents { ino, from, limit: PAGE_EXTENTS }).await
@@ -295,7 +243,28 @@ impl Tree {
 
     /// [`Tree::extents`] without content, for callers that expect to read none.
     pub async fn layout(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
+        if let Some(page) = self.take_first_page(ino, from, false) {
+            return Ok(page);
+        }
         self.extent_page(path, View::Layout { ino, from, limit: PAGE_EXTENTS }).await
+    }
+
+    /// A tree that has the file's first [`Tree::extents`] at hand. The caller needs no local file during the request.
+    pub async fn prefetch_extents(&self, path: &OsStr, ino: Ino) -> Result<Tree, RemoteError> {
+        let _open = self.keep_open(ino).map(Arc::new);
+        let page = self.extents(path, ino, 0).await?;
+        Ok(Tree { first_page: Some(FirstPage::new(page, true)), _open, ..self.clone() })
+    }
+
+    /// [`Tree::prefetch_extents`] for [`Tree::layout`].
+    pub async fn prefetch_layout(&self, path: &OsStr, ino: Ino) -> Result<Tree, RemoteError> {
+        let page = self.layout(path, ino, 0).await?;
+        Ok(Tree { first_page: Some(FirstPage::new(page, false)), ..self.clone() })
+    }
+
+    fn take_first_page(&self, ino: Ino, from: u64, has_content: bool) -> Option<ExtentPage> {
+        let first = self.first_page.as_ref().filter(|first| first.has_content == has_content)?;
+        first.page.lock().ok()?.take_if(|page| page.attr.ino == ino).filter(|_| from == 0)
     }
 
     async fn extent_page(&self, path: &OsStr, view: View) -> Result<ExtentPage, RemoteError> {

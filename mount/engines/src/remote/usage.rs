@@ -5,7 +5,7 @@ use super::{Child, Entry, RemoteError, Tree, Visited, walk};
 use futures_util::{Stream, StreamExt, stream};
 use indicatif::ProgressBar;
 use proto::Ino;
-use proto::message::{Attr, FileKind, Listed};
+use proto::message::{Attr, FileKind, Listed, Sieve};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -64,9 +64,13 @@ impl Usage {
             let entries = if dir.is_virtual() {
                 dir.virtual_children().await?
             } else {
-                match dir.tree.scan(dir.attr.ino, count).await {
+                match dir.tree.sift(dir.attr.ino, Some(&Sieve::totals_only()), count).await {
+                    Ok(sifted) => {
+                        usage.files += sifted.files;
+                        usage.bytes += sifted.bytes;
+                    }
                     // It may have been removed since it was listed.
-                    Ok(()) | Err(RemoteError::NotFound { .. }) => {}
+                    Err(RemoteError::NotFound { .. }) => {}
                     Err(error) => return Err(error),
                 }
                 dir.tree.classify(&dir.path, others).await?

@@ -9,9 +9,10 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use indicatif::ProgressBar;
 use std::collections::{BTreeMap, BTreeSet};
+use tokio::task::coop::{consume_budget, unconstrained};
 
-/// The most concurrent visits: enough to fill the session's request window.
-pub const VISITS_IN_FLIGHT: usize = 256;
+/// The most concurrent visits: enough to keep the server busy over a long link.
+pub const VISITS_IN_FLIGHT: usize = 1024;
 /// Once this many outputs wait for a slow visit, only nodes that precede them in depth-first order may start.
 const MAX_HELD_OUTPUTS: usize = 16_384;
 
@@ -41,8 +42,10 @@ pub async fn walk<N, T, E, F: Future<Output = Result<Visited<N, T>, E>>>(
     let mut visits = FuturesUnordered::new();
     loop {
         while let Some((rank, node)) = frontier.start() {
-            visits.push(visit(node).map(move |visited| (rank, visited)));
+            // A used-up budget would make Tokio poll every visit in vain, so this loop yields instead.
+            visits.push(unconstrained(visit(node)).map(move |visited| (rank, visited)));
         }
+        consume_budget().await;
         let Some((rank, visited)) = visits.next().await else { return Ok(()) };
         let visited = visited?;
         if !visited.children.is_empty() {

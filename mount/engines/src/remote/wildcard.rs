@@ -15,11 +15,15 @@ pub struct Syntax {
 
 /// Wildcards match slashes and leading dots too.
 #[derive(Clone)]
-pub struct Wildcard(Regex);
+pub struct Wildcard {
+    regex: Regex,
+    required: Vec<u8>,
+}
 
 impl Wildcard {
     /// `None` for an invalid pattern, such as one with a reversed range or an open brace.
     pub fn new(pattern: &[u8], syntax: Syntax) -> Option<Wildcard> {
+        let required = if syntax.ignores_case { Vec::new() } else { longest_literal(pattern).to_vec() };
         let pattern = characters(pattern);
         let mut rest = pattern.chars();
         let mut regex = String::from(if syntax.ignores_case { "(?si)^(?:" } else { "(?s)^(?:" });
@@ -42,15 +46,26 @@ impl Wildcard {
                 other => literal(other),
             };
         }
-        Regex::new(&(regex + ")$")).ok().map(Wildcard)
+        Regex::new(&(regex + ")$")).ok().map(|regex| Wildcard { regex, required })
+    }
+
+    /// Bytes that every match contains.
+    pub fn required(&self) -> &[u8] {
+        &self.required
     }
 
     pub fn matches(&self, text: &[u8]) -> bool {
         match str::from_utf8(text) {
-            Ok(text) => self.0.is_match(text),
-            Err(_) => self.0.is_match(&characters(text)),
+            Ok(text) => self.regex.is_match(text),
+            Err(_) => self.regex.is_match(&characters(text)),
         }
     }
+}
+
+/// The longest run of plain ASCII before the first class, brace or escape.
+fn longest_literal(pattern: &[u8]) -> &[u8] {
+    let simple = pattern.split(|byte| b"[{\\".contains(byte)).next().unwrap_or_default();
+    simple.split(|byte| b"*?".contains(byte) || !byte.is_ascii()).max_by_key(|run| run.len()).unwrap_or_default()
 }
 
 /// Translates what follows a `[`. Without a closing bracket, it consumes nothing.

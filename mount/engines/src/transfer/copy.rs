@@ -23,6 +23,9 @@ impl Transfer<'_> {
     pub(super) async fn copy_file(&self, step: &Step, progress: &ProgressBar) -> Result<Copied> {
         let source = step.input().node.entry().expect("both ends are remote");
         let (uploader, target) = self.target(step, &step.source.expect("a copy has a source"))?;
+        let is_one_request =
+            source.attr.kind == FileKind::File && source.attr.ino.namespace() == target.dir.namespace();
+        let _slot = if is_one_request { None } else { Some(self.slot().await) };
         let copied = match source.attr.kind {
             FileKind::Symlink => uploader.symlink(&target, &source.tree.readlink(source.attr.ino).await?).await,
             _ => self.with_space(step, async || uploader.copy(source, &target, progress).await).await,

@@ -10,6 +10,7 @@ mod planner;
 mod signature;
 
 pub use index::Index;
+pub(super) use index::make_room;
 pub use layout::{Extent, Layout, Locator};
 pub(super) use planner::{Basis, Planner, Reuse, Segment};
 pub use signature::Signature;

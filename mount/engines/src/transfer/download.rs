@@ -68,14 +68,19 @@ impl Download<'_> {
 
     /// Whether `local` has the content of the listed file. Sizes and times cannot show that.
     pub(super) async fn equals(&self, listed: &Attr, local: &File) -> Result<bool> {
+        Ok(self.equal_version(listed, local).await?.is_some())
+    }
+
+    /// [`Download::equals`] that returns the version which it has found equal.
+    pub(super) async fn equal_version(&self, listed: &Attr, local: &File) -> Result<Option<Attr>> {
         if listed.kind != FileKind::File || listed.size != local.metadata()?.len() {
-            return Ok(false);
+            return Ok(None);
         }
         let uncounted = Download { progress: &ProgressBar::hidden(), ..*self };
         match Box::pin(uncounted.compare(local, |_| ())).await {
             Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Failed { .. })) => Err(error),
             // A file that cannot be compared is transferred.
-            compared => Ok(matches!(compared, Ok(Some(_)))),
+            compared => Ok(compared.unwrap_or_default()),
         }
     }
 

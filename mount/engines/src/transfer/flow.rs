@@ -1,6 +1,7 @@
 //! Divides the memory and the bandwidth of one direction among files. A small file never waits for a large one.
 
 use super::is_large;
+use super::upload::MAX_SMALL_BYTES;
 use kfs_client::Client;
 use kfs_client::content::Throttle;
 pub use kfs_sys::rate::Rate;
@@ -9,6 +10,12 @@ use proto::log::Topic;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+/// The content of a file up to this size comes with its extents.
+const INLINE_BYTES: u64 = 4 << 10;
+/// So does that of a file up to this size, if it compresses well.
+const TINY_BYTES: u64 = 16 << 10;
+/// About what a request or reply adds to a small file's content.
+const OVERHEAD_BYTES: u64 = 300;
 const SMALL_BYTES_IN_FLIGHT: usize = 8 << 20;
 /// The most large files in flight. They share the chunks of a window, and each needs at least one.
 const LARGE_FILES_IN_FLIGHT: usize = 16;
@@ -48,6 +55,35 @@ impl Flow {
         let (budget, cost) = if is_large { (&self.large_files, 1) } else { (&self.small_bytes, size as u32) };
         let permit = budget.acquire_many(cost).await.expect("nothing closes the semaphores");
         Allowance { flow: self, is_large, permit: Some(permit), size, transferred_bytes: AtomicU64::new(0) }
+    }
+
+    /// Whether a file's content may be requested before the file is admitted.
+    pub fn may_prefetch(&self, size: u64) -> bool {
+        size <= TINY_BYTES && self.all.rate().is_none()
+    }
+
+    /// Lets the client open the connections for uploads of these sizes.
+    pub fn announce_uploads(&self, client: &Client, sizes: impl Iterator<Item = u64>) {
+        self.announce(client, sizes, MAX_SMALL_BYTES as u64, [Topic::Requests, Topic::Chunks]);
+    }
+
+    pub fn announce_downloads(&self, client: &Client, sizes: impl Iterator<Item = u64>) {
+        self.announce(client, sizes, INLINE_BYTES, [Topic::Replies, Topic::Bulk]);
+    }
+
+    /// Files up to `max_inline` bytes cross the first topic, and others the second.
+    fn announce(&self, client: &Client, sizes: impl Iterator<Item = u64>, max_inline: u64, topics: [Topic; 2]) {
+        if self.all.rate().is_some() {
+            return;
+        }
+        let mut totals = [0_u64; 2];
+        for size in sizes {
+            let total = &mut totals[usize::from(size > max_inline)];
+            *total = total.saturating_add(size).saturating_add(OVERHEAD_BYTES);
+        }
+        for (topic, bytes) in topics.into_iter().zip(totals).filter(|(_, bytes)| is_large(*bytes)) {
+            client.content().prepare_transfer(topic, bytes);
+        }
     }
 
     /// Admits a stream without waiting, because its writer may hold all other allowances. A stream beyond the limit

@@ -4,13 +4,15 @@ use super::attributes::{inherit, remote_mode};
 use super::copies::CopyState;
 use super::delta::{Extent, Layout, Locator, Signature};
 use super::download::{Download, Overwritten};
+use super::mirror::Stamp;
 use super::partial::{Partial, remove_expired};
 use super::run::Transfer;
+use super::sources::open_file;
 use super::stream::{Stream, write_entry};
 use super::{ResumeKey, dir_of, is_large, with_path};
 use crate::job::plan::{Attributes, Facts, Kind};
 use crate::job::{Copied, Effect, Node, Place, Settings, Step, ensure_spelled, only_mtime};
-use crate::remote::{Entry, TEMPORARY_PREFIX};
+use crate::remote::{Entry, TEMPORARY_PREFIX, Tree};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -20,7 +22,7 @@ use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
@@ -85,6 +87,21 @@ impl Transfer<'_> {
     }
 
     async fn replace(&self, step: &Step, Entry { tree, path, attr }: &Entry, progress: &ProgressBar) -> Result<Copied> {
+        // Thousands of small files wait for their replies at once, and need a slot only to be written.
+        let prefetches =
+            attr.kind == FileKind::File && self.flow.may_prefetch(attr.size) && self.local_copy(attr).is_none();
+        let tree = &if prefetches { tree.prefetch_extents(path, attr.ino).await? } else { tree.clone() };
+        let _slot = self.slot().await;
+        Box::pin(self.write(step, tree, (path, attr), progress)).await
+    }
+
+    async fn write(
+        &self,
+        step: &Step,
+        tree: &Tree,
+        (path, attr): (&OsStr, &Attr),
+        progress: &ProgressBar,
+    ) -> Result<Copied> {
         let (target, allowance) = (&step.path, &self.flow.admit(attr.size).await);
         if let Some(outdated) = self.check_target(step)? {
             return Ok(outdated);
@@ -92,7 +109,7 @@ impl Transfer<'_> {
         if attr.kind == FileKind::Symlink {
             let (link, scratch) = (tree.readlink(attr.ino).await?, Scratch::beside(target));
             std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
-            return self.install(step, &scratch.0, attr);
+            return self.install(step, &scratch.0, None, attr);
         }
         let mode = self.job.attributes(step).mode;
         let set_mode = async |mode| {
@@ -126,16 +143,16 @@ impl Transfer<'_> {
         let (target, replaces) = (&step.path, step.replaced().is_some_and(|old| old.kind == Kind::File));
         let scratch = Scratch::beside(target);
         let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
-        let (filled, partial) = match key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
-            Some(partial) => {
-                let filled = Box::pin(self.fill_and_sign(download, &partial)).await;
-                (filled, partial)
-            }
-            None => {
-                let mode = if replaces { 0o600 } else { remote_mode(attr) };
-                let (read, partial) = download.create(&scratch.0, mode).await?;
-                (Ok(read), partial)
-            }
+        let mode = if replaces { 0o600 } else { remote_mode(attr) };
+        let (filled, partial) = if let Some(partial) = self.copy_locally(attr, &scratch.0, mode).await {
+            download.progress.inc(attr.size);
+            (Ok(attr.clone()), partial)
+        } else if let Some(partial) = key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
+            let filled = Box::pin(self.fill_and_sign(download, &partial)).await;
+            (filled, partial)
+        } else {
+            let (read, partial) = download.create(&scratch.0, mode).await?;
+            (Ok(read), partial)
         };
         let is_resumable = partial.path != scratch.0;
         let result = filled.and_then(|read| {
@@ -145,13 +162,38 @@ impl Transfer<'_> {
                 // An empty file shows what the umask or the directory's default ACL leaves of the mode.
                 inherit(&Partial::create(&scratch.0, remote_mode(attr))?.path, &partial.file)?;
             }
-            self.install(step, &partial.path, &read)
+            self.install(step, &partial.path, Some(&partial.file), &read)
         });
         // Keep nothing for resuming after a success, or after a local error, which may mean a full disk.
         if is_resumable && result.as_ref().err().is_none_or(|error| error.is::<io::Error>()) {
             partial.remove();
         }
         result
+    }
+
+    fn local_copy(&self, attr: &Attr) -> Option<&(PathBuf, Stamp)> {
+        self.mirror.as_ref()?.local_copy(attr)
+    }
+
+    /// Fills `scratch` from a local file that is known to have this content.
+    async fn copy_locally(&self, attr: &Attr, scratch: &Path, mode: u32) -> Option<Partial> {
+        let (path, stamp) = self.local_copy(attr)?;
+        // A copy would fill the holes.
+        if attr.allocated < attr.size {
+            return None;
+        }
+        let mut original = open_file(path).ok()?;
+        let partial = Partial::create(scratch, mode).ok()?;
+        let stamp = *stamp;
+        let copy = move || {
+            io::copy(&mut original, &mut &partial.file).ok()?;
+            if Stamp::of(&original.metadata().ok()?) == stamp { Some(partial) } else { None }
+        };
+        let copied = proto::task::offload(copy).await.ok().flatten();
+        if copied.is_none() {
+            let _ = fs::remove_file(scratch);
+        }
+        copied
     }
 
     /// The signature lets a later `put` of the file send a delta.
@@ -172,13 +214,15 @@ impl Transfer<'_> {
         Ok(attr)
     }
 
-    fn install(&self, step: &Step, complete: &Path, attr: &Attr) -> Result<Copied> {
+    /// `file` is open for `complete`, unless that is a symlink.
+    fn install(&self, step: &Step, complete: &Path, file: Option<&File>, attr: &Attr) -> Result<Copied> {
         if self.job.attributes(step).mtime.is_some() {
             rustix::fs::utimensat(CWD, complete, &only_mtime(attr.mtime), AtFlags::SYMLINK_NOFOLLOW)
                 .map_err(io::Error::from)?;
         }
         // This is the copy's state once it has its name.
-        self.copies.add(step.input(), &CopyState::from(&complete.symlink_metadata()?));
+        let written = complete.symlink_metadata()?;
+        self.copies.add(step.input(), &CopyState::from(&written));
         if self.options.no_clobber {
             match rustix::fs::renameat_with(CWD, complete, CWD, &step.path, RenameFlags::NOREPLACE) {
                 Err(Errno::EXIST) => return ensure_spelled(&step.path).map(|()| Copied::Skipped),
@@ -195,6 +239,9 @@ impl Transfer<'_> {
             return Ok(outdated);
         }
         fs::rename(complete, &step.path)?;
+        if let Some((mirror, file)) = self.mirror.as_ref().zip(file) {
+            self.note_equal(mirror.disks.witness_own(file, &written), attr);
+        }
         Ok(Copied::Bytes(attr.size))
     }
 }

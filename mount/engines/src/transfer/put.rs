@@ -10,10 +10,13 @@ pub(super) mod source;
 pub(super) use moving::Mover;
 
 use super::copies::CopyState;
+use super::mirror::Stamp;
 use super::run::{Direction, Transfer};
 use super::sources::open_file;
 use super::stream::Stream;
-use super::upload::{Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploader, is_out_of_space};
+use super::upload::{
+    Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploaded, Uploader, is_out_of_space,
+};
 use super::{ResumeKey, is_large, read_chunk, with_path};
 use crate::job::plan::{Existing, Facts, Kind};
 use crate::job::{Copied, Node, Place, Selection, Source, Step};
@@ -27,9 +30,9 @@ use kfs_base::mutex::lock;
 use kfs_client::Client;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Expected, Refusal};
-use proto::{Ino, Name};
+use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Mutex;
@@ -138,9 +141,11 @@ impl Transfer<'_> {
     pub(super) async fn upload(&self, step: &Step, progress: &ProgressBar) -> Result<Copied> {
         let (source, facts) = (step.input(), step.source.expect("a copy has a source"));
         let published = if let Some(stream) = self.stream(source) {
+            let _slot = self.slot().await;
             let (uploader, target) = self.target(step, &facts)?;
             Box::pin(self.send_stream(&uploader, &source.path, stream, &target)).await
         } else if facts.kind == Kind::Symlink {
+            let _slot = self.slot().await;
             let link = fs::read_link(&source.path).with_context(|| unreadable(&source.path))?;
             let (uploader, target) = self.target(step, &facts)?;
             uploader.symlink(&target, link.as_os_str().as_bytes()).await
@@ -158,20 +163,44 @@ impl Transfer<'_> {
 
     async fn send_file(&self, step: &Step, progress: &ProgressBar) -> Result<Attr> {
         let path = &step.input().path;
+        let slot = self.slot().await;
         let file = open_file(path).with_context(|| unreadable(path))?;
         let meta = file.metadata().with_context(|| unreadable(path))?;
         ensure!(meta.is_file(), "{} is not a file", shown(path));
         // The file may have become private since it was listed.
         let (uploader, target) =
             self.target(step, &self.facts(&Source { node: meta.clone().into(), ..step.input().clone() })?)?;
+        let original = self.original_of(&meta, &target);
+        if let Some((ino, version)) = original
+            && let Some(attr) = Box::pin(uploader.copy_version(ino, version, &target)).await?
+        {
+            progress.inc(attr.size);
+            self.note_equal(Some(Stamp::of(&meta)), &attr);
+            return Ok(attr);
+        }
+        let stamp = self.witness(&file, &step.input().node);
         let (allowance, mut blocks) = (self.flow.admit(meta.len()).await, Blocks::new(&file, &meta));
         let next = async || blocks.read().with_context(|| unreadable(path));
-        let source = Some(LocalSource { file: &file, originals: &[] });
+        let originals = original.map(|(ino, _)| ino);
+        let source = Some(LocalSource { file: &file, originals: originals.as_slice() });
         let uploaded = uploader.send(&target, key_of(&target, meta.len()), source, next, &allowance, progress).await?;
         if !blocks.are_current().await.with_context(|| unreadable(path))? {
             bail!(Rewritten { source_path: shown(path), target: shown(&step.path), is_large: is_large(meta.len()) });
         }
-        uploader.publish(uploaded, &target).await
+        // Thousands of small files wait for their replies at once.
+        if matches!(uploaded, Uploaded::Buffered(_)) {
+            drop((file, slot));
+        }
+        let attr = uploader.publish(uploaded, &target).await?;
+        self.note_equal(stamp, &attr);
+        Ok(attr)
+    }
+
+    /// A remote file that had this file's content in an earlier run, as after the rename of a local directory.
+    fn original_of(&self, meta: &Metadata, target: &Target) -> Option<(Ino, Position)> {
+        let versions = self.mirror.as_ref()?.equal.versions(Stamp::of(meta));
+        let version = versions.into_iter().rfind(|version| version.ino.namespace() == target.dir.namespace())?;
+        Some((version.ino, version.at))
     }
 
     /// A thread opens and reads the stream, so that Ctrl-C is handled while that blocks.

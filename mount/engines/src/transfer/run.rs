@@ -4,6 +4,7 @@ use super::copies::Copies;
 use super::copy::Projects;
 use super::delta::Index;
 use super::flow::Flow;
+use super::mirror::Mirror;
 use super::put::{Mover, is_small};
 use super::sources::{Named, Scope};
 use super::stream::Stream;
@@ -11,9 +12,9 @@ use super::tops::Located;
 use super::unfinished::Unfinished;
 use super::unnamed::KfsMounts;
 use super::{Options, STANDARD, TargetMode, Uploaders, dir_of};
-use crate::job::plan::{Action, Attributes};
+use crate::job::plan::{Action, Attributes, Kind};
 use crate::job::{Carrier, Copied, Job, Node, Place, Step};
-use crate::remote::{RemoteError, Tree, is_short_lived};
+use crate::remote::{REQUESTS_IN_FLIGHT, RemoteError, Tree, files_in_flight, is_short_lived};
 use crate::report::{Failures, Reporter};
 use anyhow::{Context, Error, Result, ensure};
 use futures_util::future::{OptionFuture, join};
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
@@ -47,6 +49,8 @@ pub struct Transfer<'a> {
     pub(super) options: Options<'a>,
     pub(super) job: Job<'a>,
     pub(super) flow: Flow,
+    slots: Semaphore,
+    pub(super) mirror: Option<Mirror>,
     pub(super) index: Index,
     pub(super) copies: Copies,
     pub(super) mounts: KfsMounts,
@@ -130,6 +134,8 @@ impl<'a> Transfer<'a> {
             options,
             job: Job { policy: options.policy(direction), settings: options.settings(), reporter, failures },
             flow: Flow::new(options.bwlimit),
+            slots: Semaphore::new(files_in_flight()),
+            mirror: None,
             index: options.index.cloned().unwrap_or_else(Index::of_user),
             copies: Copies::of_user(),
             mounts: KfsMounts::default(),
@@ -151,6 +157,7 @@ impl<'a> Transfer<'a> {
             return Box::pin(self.get_into_stream(paths, to, stream)).await;
         }
         self.mover = self.options.move_after.map(|min_age| Mover::new(paths, min_age, &self)).transpose()?;
+        self.mirror = self.open_mirror(paths, to);
         let (home, is_copy) = (self.home, self.direction == Direction::Copy);
         let target = OptionFuture::from(is_copy.then(|| Box::pin(Located::for_copy(home, to))));
         let (sources, mut target) = join(Box::pin(self.open(paths)), target).await;
@@ -206,9 +213,34 @@ impl<'a> Transfer<'a> {
         Box::pin(self.execute(&steps)).await
     }
 
+    /// Waits until one more file may be open. Take it before an allowance of [`Flow`], and never after one.
+    pub(super) async fn slot(&self) -> SemaphorePermit<'_> {
+        self.slots.acquire().await.expect("nothing closes the semaphore")
+    }
+
+    fn announce(&self, steps: &[Step]) {
+        // A large file that replaces another may need only a delta.
+        let is_whole = |step: &&Step| step.replaced().is_none() || !self.options.update || is_small(step);
+        let files = steps.iter().filter(|step| step.writes()).filter(is_whole).filter_map(|step| step.source);
+        let sizes = files.filter(|file| file.kind == Kind::File).map(|file| file.bytes);
+        // A single file announces itself once it turns out to be more than a small edit.
+        if sizes.clone().nth(1).is_none() {
+            return;
+        }
+        match self.direction {
+            Direction::Put => self.flow.announce_uploads(self.home.session.client(), sizes),
+            Direction::Get => self.flow.announce_downloads(self.home.session.client(), sizes),
+            Direction::Copy => {}
+        }
+    }
+
     async fn execute(&mut self, steps: &[Step]) -> Result<()> {
         self.is_small = steps.iter().all(is_small);
+        if let Some(mirror) = &mut self.mirror {
+            mirror.note_deletions(steps);
+        }
         if !self.options.dry_run {
+            self.announce(steps);
             match self.direction {
                 Direction::Get => super::get::remove_leftovers(steps),
                 _ if self.is_small => {}
@@ -253,6 +285,10 @@ impl Carrier for Transfer<'_> {
         let target = step.own_dir().cloned().or(step.ends.target.as_ref().map(Node::place));
         let target = target.expect("only an existing target is adjusted");
         target.set(&step.path, step.attribute_guards()?, attributes, self.job.reporter).await
+    }
+
+    fn in_flight(&self) -> usize {
+        if self.mover.is_some() { files_in_flight() } else { REQUESTS_IN_FLIGHT }
     }
 
     fn round(&self, step: &Step) -> usize {

@@ -6,6 +6,7 @@ use super::attributes::{local_mode, remote_mode};
 use super::copies::SinceCopy;
 use super::download::Download;
 use super::exclude::Root;
+use super::mirror::Stamp;
 use super::own_files::{self, Exclusions, STATE_DIR};
 use super::put::{source as outbox, unreadable};
 use super::run::{Direction, Transfer};
@@ -14,6 +15,7 @@ use super::unnamed::mount_notice;
 use super::{STANDARD, dir_of};
 use crate::job::plan::{Facts, Kind};
 use crate::job::{Extra, Fate, Node, Selection, Source};
+use crate::remote::listings::Listings;
 use crate::remote::{Child, Entry, RESTORE_PREFIX, RemoteError, is_generated, is_moved, is_temporary, pipeline, umask};
 use crate::report::Vanished;
 use anyhow::{Context, Result, bail, ensure};
@@ -41,13 +43,16 @@ pub(super) struct Scope {
 pub(super) type Named = Vec<(OsString, Option<Source>)>;
 
 impl Scope {
-    fn is_own(&self, source: &Path, local: &Path, node: &Node) -> bool {
+    /// A file that `was_uploaded` has passed the test of its content.
+    fn is_own(&self, source: &Path, local: &Path, node: &Node, was_uploaded: bool) -> bool {
         let Some(own) = &self.own else { return false };
         if own.has_path(self.below(source)) {
             return true;
         }
         let Node::Local(meta) = node else { return false };
-        own.has_file(meta) || own.has_copy(meta, || local.to_owned()) || own.has_issued_secret(local, meta)
+        own.has_file(meta)
+            || own.has_copy(meta, || local.to_owned())
+            || !was_uploaded && own.has_issued_secret(local, meta)
     }
 
     fn below<'p>(&self, source: &'p Path) -> &'p Path {
@@ -233,7 +238,8 @@ impl Transfer<'_> {
     }
 
     async fn list_remote(&self, dir: &Source, entry: &Entry) -> Result<Named> {
-        let listed = entry.children().await.with_context(|| format!("cannot list {}", shown(&dir.path)))?;
+        let listed =
+            entry.children_from(self.listings()).await.with_context(|| format!("cannot list {}", shown(&dir.path)))?;
         let select = |(name, child): (Name, Child)| async move {
             let name = OsStr::from_bytes(name.as_bytes());
             Ok((name.to_owned(), self.job.failures.check(self.remote_child(dir, name, child).await)?.flatten()))
@@ -263,7 +269,7 @@ impl Transfer<'_> {
         if !self.picks(&scope.top, path, node) {
             return Ok(None);
         }
-        if scope.is_own(path, path, node) {
+        if scope.is_own(path, path, node, self.was_uploaded(node)) {
             self.job.reporter.notice(own_files::notice(path));
             return Ok(None);
         }
@@ -281,6 +287,24 @@ impl Transfer<'_> {
         }
         let context = format!("cannot follow {}", shown(&entry.path));
         Box::pin(entry.follow()).await.context(context)
+    }
+
+    async fn compare(&self, local: &Path, listed: &Node, Entry { tree, path, attr }: &Entry) -> Result<bool> {
+        let tree = &match tree.prefetch_layout(path, attr.ino).await {
+            Ok(tree) => tree,
+            Err(error @ RemoteError::Failed { .. }) => return Err(error.into()),
+            // A file that cannot be compared is transferred.
+            Err(_) => return Ok(false),
+        };
+        let _slot = self.slot().await;
+        let file = match open_file(local) {
+            Err(_) if self.direction == Direction::Get => return Ok(false),
+            file => file.with_context(|| unreadable(local))?,
+        };
+        let stamp = self.witness(&file, listed);
+        let (allowance, progress) = (&self.flow.admit(attr.size).await, &ProgressBar::hidden());
+        let equal = Download { tree, path, ino: attr.ino, allowance, progress }.equal_version(attr, &file).await?;
+        Ok(equal.inspect(|version| self.note_equal(stamp, version)).is_some())
     }
 
     fn is_copyable(&self, source: &Source) -> bool {
@@ -366,7 +390,7 @@ impl Selection for Transfer<'_> {
         let (source, name) = (scope.top.path().join(below), path.file_name().unwrap_or_default().as_bytes());
         let is_in_use = is_temporary(name) || is_moved(name) || name.starts_with(RESTORE_PREFIX.as_bytes());
         if is_in_use
-            || scope.is_own(&source, path, node)
+            || scope.is_own(&source, path, node, false)
             || self.excludes(scope, &source, is_dir)
             || !self.picks(&scope.top, &source, node)
             || self.options.files_from.is_some_and(|list| !list.selects(below, is_dir))
@@ -379,26 +403,30 @@ impl Selection for Transfer<'_> {
     }
 
     async fn is_equal(&self, source: &Source, path: &Path, target: &Node) -> Result<bool> {
-        let (local, Entry { tree, path, attr }) = match (source.node.entry(), target.entry()) {
-            (None, Some(remote)) if self.stream(source).is_none() => (&*source.path, remote),
-            (Some(remote), None) => (path, remote),
+        let (local, listed, remote) = match (source.node.entry(), target.entry()) {
+            (None, Some(remote)) if self.stream(source).is_none() => (&*source.path, &source.node, remote),
+            (Some(remote), None) => (path, target, remote),
             _ => return Ok(false),
         };
         match (source.node.facts().kind, target.facts().kind) {
             (Kind::Symlink, Kind::Symlink) => {
-                let remote = tree.readlink(attr.ino).await?;
+                let remote = remote.tree.readlink(remote.attr.ino).await?;
                 Ok(fs::read_link(local).is_ok_and(|link| remote == link.as_os_str().as_bytes()))
             }
             (Kind::File, Kind::File) if source.node.size() == target.size() => {
-                let file = match open_file(local) {
-                    Err(_) if self.direction == Direction::Get => return Ok(false),
-                    file => file.with_context(|| unreadable(local))?,
-                };
-                let (allowance, progress) = (&self.flow.admit(attr.size).await, &ProgressBar::hidden());
-                Download { tree, path, ino: attr.ino, allowance, progress }.equals(attr, &file).await
+                if let (Some(mirror), Node::Local(meta)) = (&self.mirror, listed)
+                    && mirror.equal.confirm(Stamp::of(meta), &remote.attr)
+                {
+                    return Ok(true);
+                }
+                Box::pin(self.compare(local, listed, remote)).await
             }
             _ => Ok(false),
         }
+    }
+
+    fn listings(&self) -> Option<&Listings> {
+        self.mirror.as_ref().map(|mirror| &mirror.listings)
     }
 
     /// Without `-u`, nothing else would keep `--keep-newer` from copying an unchanged source again.

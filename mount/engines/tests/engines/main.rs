@@ -3,7 +3,9 @@
 mod deltas;
 mod first_share;
 mod folders;
+mod large_trees;
 mod many_paths;
+mod mirrors;
 mod paths;
 mod private_files;
 mod properties;

@@ -13,7 +13,7 @@ use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_engines::transfer::extents::skip_hole;
 use kfs_engines::transfer::own_files::Exclusions;
-use kfs_engines::transfer::read_chunk;
+use kfs_engines::transfer::{read_chunk, writers};
 use kfs_sys::mountinfo;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::FileKind;
@@ -25,7 +25,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -38,7 +38,6 @@ const MAX_FSYNCS: usize = 16;
 /// Opens a directory only to look up names in it.
 const DIR_HANDLE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// The libc crate lacks it.
-const F_SETSIG: libc::c_int = 10;
 const NFS_MAGIC: u32 = 0x6969;
 const CIFS_MAGIC: u32 = 0xff534d42;
 const SMB2_MAGIC: u32 = 0xfe534d42;
@@ -340,12 +339,7 @@ fn has_writer(file: &Path, refused_by: impl Fn(&Path) -> Option<u32>) -> bool {
 /// The type of the file's filesystem, if that refuses a read lease as busy.
 fn lease_refused_by(file: &Path) -> Option<u32> {
     let file = open(file).ok()?;
-    // SAFETY: plain calls on an open descriptor, whose close ends the lease. A lease break sends SIGURG, which is ignored.
-    let is_refused = unsafe {
-        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
-            && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) != 0
-    };
-    if !is_refused || io::Error::last_os_error().kind() != ErrorKind::WouldBlock {
+    if !writers::has_writer(&file).ok()? {
         return None;
     }
     rustix::fs::fstatfs(&file).ok().map(|disk| disk.f_type as u32)

@@ -4,14 +4,12 @@ use super::{Dir, Entries, Entry};
 use crate::model::{RelPath, is_reserved};
 use crate::remote::{Namespace, Namespaces};
 use futures_util::future::join_all;
+use kfs_engines::remote::RemoteError;
 use kfs_engines::remote::place::is_link_target;
-use kfs_engines::remote::{RemoteError, wrong};
 use proto::message::{FileKind, Listed, Listing, Op, View};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The reply fits one record even if all names are long.
-const LOOKUPS_PER_REQUEST: usize = 512;
 /// The most that a server puts in a reply.
 const ENTRIES_PER_REQUEST: u32 = 1000;
 
@@ -90,19 +88,8 @@ async fn look_up(
     dir: &RelPath,
     only: &BTreeSet<RelPath>,
 ) -> Result<Vec<Listed>, RemoteError> {
-    let tree = &namespaces.of(ino).tree;
-    let (path, mut listed) = (dir.as_path().as_os_str(), Vec::new());
     let names = Vec::from_iter(only.iter().filter_map(|path| Name::new(path.name()).ok()));
-    let mut left = &names[..];
-    while !left.is_empty() {
-        let asked = &left[..left.len().min(LOOKUPS_PER_REQUEST)];
-        let lookups = Op::View(View::Lookups { dir: ino, names: asked.to_vec() });
-        let page: Listing = tree.ask(path, lookups).await?;
-        let last = || asked.iter().position(|name| page.entries.last().is_some_and(|last| last.name == *name));
-        left = &left[if page.end { asked.len() } else { 1 + last().ok_or_else(|| wrong(path))? }..];
-        listed.extend(page.entries);
-    }
-    Ok(listed)
+    namespaces.of(ino).tree.find_names(dir.as_path().as_os_str(), ino, &names).await
 }
 
 pub(super) async fn entries(

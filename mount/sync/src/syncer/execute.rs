@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Actions that share a commit. A crash makes sync compare at most these again.
-const BATCH_ACTIONS: usize = 2048;
+const BATCH_ACTIONS: usize = 8192;
 const BATCH_BYTES: u64 = 64 << 20;
 
 impl Syncer<'_> {

@@ -4,21 +4,21 @@ use crate::model::RelPath;
 use crate::state::{Note, State};
 use anyhow::Result;
 use bytes::Bytes;
-use futures_util::future::OptionFuture;
+use kfs_engines::remote::bookmark::{Bookmark, CatchUp};
 use kfs_engines::remote::session::Session;
 use proto::Epoch;
-use proto::message::{FeedCursor, FeedRequest, FeedResponse};
+use proto::message::FeedCursor;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 /// Listing the folder is probably faster than reading more of the feed.
-const MAX_PAGES: usize = 4;
+const MAX_PAGES: u64 = 4;
 
 /// Unless the feed has a change after `cursor`, the base with this number of commits describes the remote side.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct Bookmark {
+struct Saved {
     cursor: FeedCursor,
-    /// A server that has lost the changes after the cursor reports none, but has a new epoch.
     epoch: Epoch,
     commits: u64,
     /// The trees that the base does not describe.
@@ -26,7 +26,7 @@ struct Bookmark {
 }
 
 /// A place in the feed before this run's first listing.
-pub struct Resume(FeedCursor, Epoch);
+pub struct Resume(Bookmark);
 
 impl Resume {
     /// `root` is the folder's path in the feed. If nothing has changed, also returns the trees that need a listing anyway.
@@ -35,33 +35,21 @@ impl Resume {
         root: Bytes,
         state: &mut State,
     ) -> Result<(Resume, Option<BTreeSet<RelPath>>)> {
-        let (requests, stored) = (session.client().requests(), state.load::<Option<Bookmark>>(Note::Bookmark)?);
-        let stored = stored.filter(|it| it.commits == state.meta().commits);
-        // A listing would have waited for the changes that mounts have not sent yet.
-        let barrier = OptionFuture::from(stored.is_some().then(|| session.barrier()));
-        let (head, barrier) = tokio::join!(requests.feed_head(), barrier);
-        barrier.transpose()?;
-        let (head, epoch) = head?;
-        if let Some(Bookmark { mut cursor, hidden, .. }) = stored.filter(|it| it.epoch == epoch) {
-            for _ in 0..MAX_PAGES {
-                match requests.feed(FeedRequest::Changes { after: cursor, path: root.clone(), wait: false }).await? {
-                    FeedResponse::Page { changes, next, is_head } if changes.is_empty() => {
-                        cursor = next;
-                        if is_head {
-                            return Ok((Resume(cursor, epoch), Some(hidden)));
-                        }
-                    }
-                    _ => break,
-                }
-            }
-        }
-        Ok((Resume(head, epoch), None))
+        let stored = state.load::<Option<Saved>>(Note::Bookmark)?.filter(|it| it.commits == state.meta().commits);
+        let Some(Saved { cursor, epoch, hidden, .. }) = stored else {
+            return Ok((Resume(Bookmark::now(session).await?), None));
+        };
+        Ok(match (Bookmark { cursor, epoch }).catch_up(session, root, MAX_PAGES, |_| ControlFlow::Break(())).await? {
+            CatchUp::Complete(bookmark) => (Resume(bookmark), Some(hidden)),
+            CatchUp::Incomplete(bookmark) => (Resume(bookmark), None),
+        })
     }
 
     /// Call this after a run that has left nothing to do.
     pub fn save(&self, hidden: BTreeSet<RelPath>, state: &mut State) -> Result<()> {
-        let bookmark = Some(Bookmark { cursor: self.0, epoch: self.1, commits: state.meta().commits, hidden });
-        if state.load::<Option<Bookmark>>(Note::Bookmark)? != bookmark {
+        let bookmark =
+            Some(Saved { cursor: self.0.cursor, epoch: self.0.epoch, commits: state.meta().commits, hidden });
+        if state.load::<Option<Saved>>(Note::Bookmark)? != bookmark {
             state.store(Note::Bookmark, &bookmark)?;
         }
         Ok(())

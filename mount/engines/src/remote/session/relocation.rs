@@ -34,7 +34,7 @@ impl Session {
         let modifier = Extension::Relocate(Relocate::CopyFile { pass, content, atime });
         let op = Op::Upload(Upload::Create { dir, name, new });
         let request = Request::new(op).with_modifier(modifier).with_payload(payload.unwrap_or_default());
-        client.requests().call_batched(request, &client.patience()).await?;
+        client.requests().call_batched(request.joinable(), &client.patience()).await?;
         Ok(())
     }
 }

@@ -93,9 +93,7 @@ impl Index {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => drop(fs::remove_file(&path)),
             created => created?,
         }
-        if u64::from_le_bytes(proto::seal::random()) % TRIM_INTERVAL_BYTES < disk_bytes(bytes.len() as u64) {
-            trim(dir);
-        }
+        make_room(dir, bytes.len() as u64);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(file.write_all(&bytes).or_else(|_| fs::remove_file(&path))?)
     }
@@ -118,6 +116,13 @@ fn mac(key: &[u8; 32], ids: &[ExtentId], body: &[u8]) -> blake3::Hash {
 
 fn disk_bytes(len: u64) -> u64 {
     len.max(1).next_multiple_of(DISK_BLOCK_BYTES)
+}
+
+/// Call this before a file of this size is added to a directory of cached files.
+pub fn make_room(dir: &Path, bytes: u64) {
+    if u64::from_le_bytes(proto::seal::random()) % TRIM_INTERVAL_BYTES < disk_bytes(bytes) {
+        trim(dir);
+    }
 }
 
 /// Removes the oldest files beyond the limits.

@@ -9,6 +9,7 @@ use crate::job::mtime_of;
 use crate::report::Reporter;
 use crate::transfer::dir_of;
 use crate::transfer::own_files::STATE_DIR;
+use crate::transfer::writers::{fcntl, take_lease};
 use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
@@ -28,7 +29,6 @@ const TAG_DIGITS: usize = 8;
 const MAX_NAME_BYTES: usize = 255;
 /// Lets an `open` that looked up the name before the rename reach the lease.
 const OPEN_GRACE: Duration = Duration::from_millis(100);
-const F_SETSIG: libc::c_int = 10;
 /// Leases miss writers on other machines: FUSE, NFS, CIFS, SMB2, 9P, Ceph, AFS (two), Lustre, GPFS, OCFS2 and vboxsf.
 const SHARED_FILESYSTEMS: [u32; 12] = [
     0x65735546, 0x6969, 0xff534d42, 0xfe534d42, 0x01021997, 0x00c36400, 0x5346414f, 0x6b414653, 0x0bd00bd0, 0x47504653,
@@ -157,9 +157,8 @@ struct Lease<'a>(&'a File);
 
 impl<'a> Lease<'a> {
     fn take(file: &'a File) -> Result<Lease<'a>> {
-        // A break sends SIGURG, which is ignored, instead of SIGIO, which would end the process.
-        match fcntl(file, F_SETSIG, libc::SIGURG).and_then(|_| fcntl(file, libc::F_SETLEASE, libc::F_RDLCK)) {
-            Ok(_) => Ok(Lease(file)),
+        match take_lease(file) {
+            Ok(()) => Ok(Lease(file)),
             Err(error) if error.kind() == ErrorKind::WouldBlock => bail!(BUSY),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 bail!("cannot tell whether {BUSY}; run the command as its owner, or with CAP_LEASE")
@@ -193,12 +192,6 @@ impl Drop for Lease<'_> {
     fn drop(&mut self) {
         let _ = fcntl(self.0, libc::F_SETLEASE, libc::F_UNLCK);
     }
-}
-
-fn fcntl(file: &File, command: libc::c_int, argument: libc::c_int) -> io::Result<libc::c_int> {
-    // SAFETY: the descriptor is open, and this file's commands take no pointer.
-    let result = unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 /// Ignores the ctime, which a rename or the deletion of another hard link changes.

@@ -9,8 +9,8 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
-use proto::Ino;
-use proto::message::{Attr, AttrChange, NewContent, Range, Refusal};
+use proto::message::{Attr, AttrChange, Guard, NewContent, Range, Refusal, Unchanged};
+use proto::{Ino, Position};
 
 impl Uploader {
     /// Publishes one whole version of `source`, or leaves the target as it is.
@@ -24,6 +24,17 @@ impl Uploader {
             }
         }
         Box::pin(self.copy_in_parts(source, target, progress)).await
+    }
+
+    /// Publishes the content that the file `ino` has at `version`. `None` if the server refuses that for any reason.
+    pub async fn copy_version(&self, ino: Ino, version: Position, target: &Target) -> Result<Option<Attr>> {
+        let mut target = target.clone();
+        let unchanged = Some(Unchanged { version, mtime: None });
+        target.guards.push(Guard { dir: ino, names: Vec::new(), ino, unchanged });
+        match self.replacing(&target).create_whole(&target, NewContent::Copy { ino, mark: None }, Bytes::new()).await {
+            Err(SessionError::Refused(_)) => Ok(None),
+            copied => Ok(Some(copied?)),
+        }
     }
 
     async fn copy_in_parts(&self, source: &Entry, target: &Target, progress: &ProgressBar) -> Result<Attr> {

@@ -5,7 +5,7 @@ use crate::remote::new_inode;
 use crate::remote::session::SessionError;
 use bytes::Bytes;
 use kfs_client::reply::{Renamed, ReplyType};
-use kfs_client::{Client, Request};
+use kfs_client::{Client, Reply, Request};
 use proto::chunk::ValuePurpose;
 use proto::message::{
     Assumptions, Attr, AttrChange, Expected, Extension, FileKind, Guard, NewContent, NewInode, Op, Outcome, Publish,
@@ -53,7 +53,7 @@ impl Requests {
         mode: u32,
         link: Option<&[u8]>,
     ) -> Result<Attr, SessionError> {
-        self.create_if(place, kind, mode, link, Vec::new()).await
+        Ok(self.call_joined(self.creation(place, kind, mode, link)).await?.typed()?.outcome)
     }
 
     /// Creates the temporary file for `target`, or a symlink to `link`.
@@ -72,15 +72,19 @@ impl Requests {
 
     async fn create_if(
         &self,
-        (dir, name): (Ino, Name),
+        place: (Ino, Name),
         kind: FileKind,
         mode: u32,
         link: Option<&[u8]>,
         guards: Vec<Guard>,
     ) -> Result<Attr, SessionError> {
+        self.ask(self.creation(place, kind, mode, link).assuming(self.assumptions(guards))).await
+    }
+
+    fn creation(&self, (dir, name): (Ino, Name), kind: FileKind, mode: u32, link: Option<&[u8]>) -> Request {
         let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
         let create = Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } };
-        self.ask(Request::new(Op::Upload(create)).assuming(self.assumptions(guards))).await
+        Request::new(Op::Upload(create))
     }
 
     pub async fn rename(&self, from: (Ino, Name), to: (Ino, Name), overwrite: Overwrite) -> Result<Attr, SessionError> {
@@ -135,13 +139,16 @@ impl Requests {
         let request =
             Request::new(Op::Upload(upload)).with_modifier(Extension::Publish(Box::new(publish))).with_payload(payload);
         let request = request.assuming(self.assumptions(target.guards.clone()));
-        let reply = self.client.requests().call_batched(request, &self.client.patience()).await?;
-        Ok(reply.typed::<Renamed>()?.outcome.moved)
+        Ok(self.call_joined(request).await?.typed::<Renamed>()?.outcome.moved)
+    }
+
+    async fn call_joined(&self, request: Request) -> Result<Reply, SessionError> {
+        Ok(self.client.requests().call_batched(request.joinable(), &self.client.patience()).await?)
     }
 
     pub async fn call_checked(&self, op: Op, expected: Expected) -> Result<Outcome, SessionError> {
         let request = Request::new(op).with_modifier(Extension::Checked(expected));
-        Ok(self.client.requests().call(request, &self.client.patience()).await?.outcome)
+        Ok(self.call_joined(request).await?.outcome)
     }
 
     pub async fn set_attributes(&self, ino: Ino, change: AttrChange) -> Result<(), SessionError> {

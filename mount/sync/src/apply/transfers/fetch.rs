@@ -16,6 +16,7 @@ use kfs_engines::job::only_mtime;
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::delta::{Extent, Layout, Locator, Signature, is_eligible};
 use kfs_engines::transfer::download::Download;
+use kfs_engines::transfer::flow::Flow;
 use kfs_engines::transfer::partial::Partial;
 use kfs_engines::transfer::{ResumeKey, is_large};
 use proto::message::{Attr, FileKind, StoredExtent};
@@ -54,6 +55,16 @@ impl Transfer for Fetching {
         is_large(self.remote.size).then(|| ResumeKey::of(&[self.path.bytes()]))
     }
 
+    async fn prepare(&mut self, flow: &Flow) -> Result<()> {
+        let (path, ino) = (self.path.as_path().as_os_str(), self.remote.ino());
+        if self.may_be_equal().is_some() {
+            self.tree = self.tree.prefetch_layout(path, ino).await?;
+        } else if flow.may_prefetch(self.remote.size) {
+            self.tree = self.tree.prefetch_extents(path, ino).await?;
+        }
+        Ok(())
+    }
+
     async fn run(mut self, Context { disk, allowance, progress, .. }: Context<'_>) -> Result<Fetched> {
         if let Some(own) = self.known.first_mut().filter(|file| file.path == self.path)
             && let Some((layout, _)) = Box::pin(signatures(disk).load(&self.tree.session, &own.synced.extents)).await
@@ -62,8 +73,7 @@ impl Transfer for Fetching {
         }
         let (path, ino) = (self.path.as_path().as_os_str(), self.remote.ino());
         let download = Download { tree: &self.tree, path, ino, allowance, progress };
-        if let Some(local) =
-            self.compared.filter(|local| (local.kind, local.size) == (FileKind::File, self.remote.size))
+        if let Some(local) = self.may_be_equal()
             && let Some(equal) = self.compare(&download, disk, local).await?
         {
             return Ok(equal);
@@ -89,6 +99,10 @@ impl Transfer for Fetching {
 }
 
 impl Fetching {
+    fn may_be_equal(&self) -> Option<Node> {
+        self.compared.filter(|local| (local.kind, local.size) == (FileKind::File, self.remote.size))
+    }
+
     async fn compare(&self, download: &Download<'_>, disk: &Disk, local: Node) -> Result<Option<Fetched>> {
         let (file, mut extents) = (disk.open(&self.path, local)?, Vec::new());
         let Some(attr) = download.compare(&file, |extent| extents.push(extent.into())).await? else {

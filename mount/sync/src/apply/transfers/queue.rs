@@ -6,6 +6,7 @@ use crate::local::Disk;
 use crate::model::{Node, RelPath, Scope, host};
 use anyhow::{Result, bail};
 use indicatif::ProgressBar;
+use kfs_engines::remote::files_in_flight;
 use kfs_engines::transfer::flow::{Allowance, Flow, Rate};
 use kfs_engines::transfer::{ResumeKey, is_large};
 use proto::NamespaceId;
@@ -31,6 +32,11 @@ pub trait Transfer: Send + 'static {
 
     /// The key for resuming the transfer. Only large files have one.
     fn key(&self) -> Option<ResumeKey>;
+
+    /// Makes the first request of a small file, before that takes a descriptor.
+    async fn prepare(&mut self, _flow: &Flow) -> Result<()> {
+        Ok(())
+    }
 
     async fn run(self, context: Context<'_>) -> Result<Self::Output>;
 }
@@ -77,6 +83,7 @@ pub struct Queue<T: Transfer> {
 
 struct Shared {
     flow: Flow,
+    small_slots: Semaphore,
     medium_slots: Semaphore,
     huge_slots: Semaphore,
     results: Arc<Semaphore>,
@@ -113,6 +120,7 @@ impl<T: Transfer> Queue<T> {
     pub(super) fn new(rate: Rate, once: bool, events: Arc<Events>) -> Queue<T> {
         let shared = Shared {
             flow: Flow::new(rate),
+            small_slots: Semaphore::new(files_in_flight()),
             medium_slots: Semaphore::new(MEDIUM_SLOTS),
             huge_slots: Semaphore::new(HUGE_SLOTS),
             results: Arc::new(Semaphore::new(MAX_RESULTS)),
@@ -134,18 +142,24 @@ impl<T: Transfer> Queue<T> {
             result?
         } else {
             let delay = self.growth.borrow_mut().admit(path, size, Instant::now())?;
-            let transfer = new().await?;
+            let mut transfer = new().await?;
             if is_large(size) {
                 self.spawn(&order, transfer, delay);
                 bail!(InBackground);
             }
+            transfer.prepare(self.flow()).await?;
+            let _slot = self.shared.small_slots.acquire().await?;
             let allowance = &self.shared.flow.admit(size).await;
-            transfer.run(Context { disk, allowance, progress, is_cancelled: &|| false }).await?
+            Box::pin(transfer.run(Context { disk, allowance, progress, is_cancelled: &|| false })).await?
         };
         if order.has_grown {
             self.growth.borrow_mut().record(path, size, Instant::now());
         }
         Ok(output)
+    }
+
+    pub fn flow(&self) -> &Flow {
+        &self.shared.flow
     }
 
     pub(super) fn is_empty(&self) -> bool {
