@@ -281,18 +281,16 @@ impl Watch {
             change.kind == ChangeKind::Exchange && change.from.as_ref().is_some_and(|from| is_moved(split(from).1));
         let is_folder_end = (change.kind, change.file_kind) == (ChangeKind::Rescan, FileKind::Symlink);
         let rescan = |path: &Bytes| Pending::Change(derive(change, ChangeKind::Rescan, path.clone()));
+        let is_new_folder = is_new_share && self.feed.folders == Folders::Included;
+        // A feed that did not cover the folder then shows a symlink in place of the directory.
+        let was_covered = change.file_kind == FileKind::Dir;
         Ok(match self.feed.select {
             // A walk may have lost the directory that the folder replaces.
-            _ if is_new_share && self.feed.folders == Folders::Included && self.has_walked => {
-                vec![rescan(if is_above(&change.path) { watched } else { &change.path })]
-            }
-            // The feed did not cover the folder then, so it shows a symlink in place of the directory.
-            Select::All
-                if is_new_share && self.feed.folders == Folders::Included && change.file_kind != FileKind::Dir =>
-            {
+            _ if is_new_folder && was_covered && !self.has_walked => Vec::new(),
+            Select::All if is_new_folder && !self.has_walked => {
                 Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change))
             }
-            _ if is_new_share && self.feed.folders == Folders::Included => Vec::new(),
+            _ if is_new_folder => vec![rescan(if is_above(&change.path) { watched } else { &change.path })],
             _ if is_new_share && is_above(&change.path) => vec![Pending::BecameShare],
             _ if is_folder_end && is_above(&change.path) => vec![Pending::FolderEnded(change.path.clone())],
             Select::All => Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change)),

@@ -281,7 +281,7 @@ fn paths_in_kafka_properties_start_at_the_file() {
         ("sasl.kerberos.keytab", "kfs.keytab", "/there/kfs.keytab"),
         ("sasl.kerberos.keytab", "FILE:/etc/kfs.keytab", "FILE:/etc/kfs.keytab"),
         // Exists only in the current directory.
-        ("ssl.ca.location", "Cargo.toml", concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml")),
+        ("ssl.ca.location", "Cargo.toml", "/there/Cargo.toml"),
     ] {
         assert_eq!(parse(&format!("[kafka]\n{key:?} = {value:?}")).unwrap().kafka.0[key], expected);
     }
