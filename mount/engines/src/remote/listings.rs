@@ -5,7 +5,7 @@
 use super::bookmark::{Bookmark, CatchUp};
 use super::{RemoteError, Tree};
 use bytes::Bytes;
-use proto::message::{Change, ChangeKind, Listed};
+use proto::message::{Change, ChangeKind, FileKind, Listed};
 use proto::{Ino, Name, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
@@ -95,13 +95,13 @@ impl Listings {
             }
             if namespace.listed_entries.get() < MIN_ENTRIES {
                 let (entries, is_complete) = scan(tree, ino, limit.min(MIN_ENTRIES)).await?;
-                namespace.listed_entries.update(|count| count + DIR_ENTRIES + entries.len());
+                namespace.count(tree, &entries).await;
                 if is_complete || limit <= MIN_ENTRIES {
                     return Ok((entries, is_complete));
                 }
             }
         }
-        namespace.asked.get_or_init(|| Box::pin(namespace.ask_feed(tree))).await;
+        namespace.ask_feed_once(tree).await;
         if let Some(entries) = namespace.recall(tree, path, &key, ino).await? {
             return Ok((entries, true));
         }
@@ -114,6 +114,19 @@ impl Listings {
 }
 
 impl Namespace {
+    /// Starts the feed as soon as the tree is known to be large, because all directories of a level are listed at once.
+    async fn count(&self, tree: &Tree, entries: &[Listed]) {
+        let dirs = entries.iter().filter(|entry| entry.attr.kind == FileKind::Dir).count();
+        self.listed_entries.update(|count| count + entries.len() + dirs * DIR_ENTRIES);
+        if self.listed_entries.get() >= MIN_ENTRIES {
+            self.ask_feed_once(tree).await;
+        }
+    }
+
+    async fn ask_feed_once(&self, tree: &Tree) {
+        self.asked.get_or_init(|| Box::pin(self.ask_feed(tree))).await;
+    }
+
     /// Without an answer, nothing is kept, and the listings report any lasting failure.
     async fn ask_feed(&self, tree: &Tree) {
         // A run that is cancelled here must not save listings that are half updated.
@@ -245,7 +258,6 @@ fn split(path: &[u8]) -> (&[u8], &[u8]) {
 mod tests {
     use super::*;
     use proto::Time;
-    use proto::message::FileKind;
 
     fn dirs(paths: &[&'static str]) -> Dirs {
         let dir = Dir { ino: Ino(1), entries: Bytes::new(), stale: BTreeSet::new() };

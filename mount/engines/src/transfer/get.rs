@@ -144,16 +144,17 @@ impl Transfer<'_> {
         let scratch = Scratch::beside(target);
         let key = is_large(attr.size).then(|| ResumeKey::of(&[target.file_name().unwrap_or_default().as_bytes()]));
         let mode = if replaces { 0o600 } else { remote_mode(attr) };
-        let (filled, partial) = if let Some(partial) = self.copy_locally(attr, &scratch.0, mode).await {
-            download.progress.inc(attr.size);
-            (Ok(attr.clone()), partial)
-        } else if let Some(partial) = key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
-            let filled = Box::pin(self.fill_and_sign(download, &partial)).await;
-            (filled, partial)
-        } else {
-            let (read, partial) = download.create(&scratch.0, mode).await?;
-            (Ok(read), partial)
-        };
+        let (filled, partial) =
+            if let Some((read, partial)) = self.reuse(download, attr, target, &scratch.0, mode).await? {
+                download.progress.inc(attr.size);
+                (Ok(read), partial)
+            } else if let Some(partial) = key.and_then(|key| Partial::resume(dir_of(target), key).ok()) {
+                let filled = Box::pin(self.fill_and_sign(download, &partial)).await;
+                (filled, partial)
+            } else {
+                let (read, partial) = download.create(&scratch.0, mode).await?;
+                (Ok(read), partial)
+            };
         let is_resumable = partial.path != scratch.0;
         let result = filled.and_then(|read| {
             if fs::symlink_metadata(target).is_ok_and(|meta| meta.is_file()) {
@@ -175,9 +176,29 @@ impl Transfer<'_> {
         self.mirror.as_ref()?.local_copy(attr)
     }
 
-    /// Fills `scratch` from a local file that is known to have this content.
-    async fn copy_locally(&self, attr: &Attr, scratch: &Path, mode: u32) -> Option<Partial> {
-        let (path, stamp) = self.local_copy(attr)?;
+    /// Fills `scratch` from a local file with the same content that the run will delete. Returns the version it has.
+    async fn reuse(
+        &self,
+        download: &Download<'_>,
+        attr: &Attr,
+        target: &Path,
+        scratch: &Path,
+        mode: u32,
+    ) -> Result<Option<(Attr, Partial)>> {
+        if let Some(known) = self.local_copy(attr) {
+            return Ok(Self::copy_locally(known, attr, scratch, mode).await.map(|partial| (attr.clone(), partial)));
+        }
+        let lookalike = self.mirror.as_ref().and_then(|mirror| mirror.lookalike(target, attr));
+        let Some(lookalike) = lookalike else { return Ok(None) };
+        let Some(partial) = Self::copy_locally(lookalike, attr, scratch, mode).await else { return Ok(None) };
+        let equal = download.equal_version(attr, &partial.file).await?;
+        if equal.is_none() {
+            fs::remove_file(scratch)?;
+        }
+        Ok(equal.map(|read| (read, partial)))
+    }
+
+    async fn copy_locally((path, stamp): &(PathBuf, Stamp), attr: &Attr, scratch: &Path, mode: u32) -> Option<Partial> {
         // A copy would fill the holes.
         if attr.allocated < attr.size {
             return None;

@@ -12,11 +12,12 @@ use super::delta::make_room;
 use super::dir_of;
 use super::run::{Direction, Transfer};
 use crate::job::plan::Action;
-use crate::job::{Node, Step};
+use crate::job::{Node, Step, mtime_of};
 use crate::remote::listings::{Listings, SavedListings};
 use crate::remote::{names, path_of};
 use anyhow::{Result, ensure};
 use equal::{EqualFiles, SavedFiles, Version};
+use proto::Time;
 use proto::message::Attr;
 use rustix::process::{Resource, getrlimit};
 use stamp::Disks;
@@ -32,6 +33,8 @@ use std::time::SystemTime;
 const DIR: &str = "mirrors";
 /// Enough for about a million files.
 const MAX_FILE_BYTES: u64 = 192 << 20;
+/// A smaller file is downloaded as fast as it is compared.
+const MIN_LOOKALIKE_BYTES: u64 = 16 << 10;
 /// A change of the record's layout needs a new context.
 const CHECKSUM_CONTEXT: &str = "kfs 2027-01 mirror record v1";
 
@@ -44,6 +47,8 @@ pub(super) struct Mirror {
     pub disks: Disks,
     /// The local files that the run will delete, by the remote version that each equals.
     leaving: BTreeMap<Version, (PathBuf, Stamp)>,
+    /// The same files by name, size and mtime. An upload of a renamed directory gives its files new versions.
+    lookalikes: BTreeMap<(OsString, u64, Time), (PathBuf, Stamp)>,
     /// `None` in a dry run.
     file: Option<PathBuf>,
     loaded: Option<Checksum>,
@@ -66,6 +71,7 @@ impl Transfer<'_> {
             listings: Listings::new(listings, !options.dry_run),
             disks: Disks::default(),
             leaving: BTreeMap::new(),
+            lookalikes: BTreeMap::new(),
             file: if options.dry_run { None } else { Some(file) },
             loaded,
         })
@@ -112,6 +118,10 @@ impl Mirror {
         for step in steps.iter().filter(|step| step.action == Action::Delete) {
             let Some(Node::Local(meta)) = &step.ends.target else { continue };
             let stamp = Stamp::of(meta);
+            if meta.is_file() && meta.len() >= MIN_LOOKALIKE_BYTES {
+                let name = step.path.file_name().unwrap_or_default().to_owned();
+                self.lookalikes.insert((name, meta.len(), mtime_of(meta)), (step.path.clone(), stamp));
+            }
             for version in self.equal.versions(stamp) {
                 self.leaving.insert(version, (step.path.clone(), stamp));
             }
@@ -121,6 +131,11 @@ impl Mirror {
     /// A local file that has the content of `remote` while it keeps this stamp.
     pub fn local_copy(&self, remote: &Attr) -> Option<&(PathBuf, Stamp)> {
         self.leaving.get(&Version::of(remote))
+    }
+
+    /// A local file that probably has the content of `remote`, which will be downloaded to `target`.
+    pub fn lookalike(&self, target: &Path, remote: &Attr) -> Option<&(PathBuf, Stamp)> {
+        self.lookalikes.get(&(target.file_name()?.to_owned(), remote.size, remote.mtime))
     }
 
     fn save(&self, file: &Path) -> Result<()> {

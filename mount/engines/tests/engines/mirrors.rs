@@ -186,6 +186,26 @@ fn a_download_costs_what_has_changed() {
     a_mirror_costs_what_has_changed(Direction::Get);
 }
 
+#[test]
+fn a_rename_passes_through_two_mirrors_without_content() {
+    Machine::test(0, async |machine, random| {
+        let source = machine.fill(random, 2, 2)?;
+        for name in ["same", "edited"] {
+            write_with_old_mtime(&source.join("year-0").join(name), &random.bytes(300 * KIB))?;
+        }
+        let upload = Nightly::new(machine, Direction::Put, source.clone()).await?;
+        let download = Nightly::new(machine, Direction::Get, source.clone()).await?;
+        download.run(false).await?;
+
+        fs::rename(source.join("year-0"), source.join("renamed"))?;
+        write_with_old_mtime(&source.join("renamed/edited"), &random.bytes(300 * KIB))?;
+        upload.run(false).await?;
+        let cost = machine.cost("one file of two", download.run(false)).await?;
+        assert!(cost.bytes < 450 * KIB, "{cost:?}");
+        download.check().await
+    });
+}
+
 /// Both sides change between the runs, and the server's side during them too. The next run must make them equal.
 fn a_record_changes_no_result(direction: Direction) {
     let seeds = std::env::var("KFS_TEST_SEEDS").map_or(SEEDS, |text| text.parse().unwrap());

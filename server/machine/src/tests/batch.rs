@@ -92,7 +92,7 @@ fn an_invalid_batch_has_no_effect() {
 #[test]
 fn an_item_that_needs_a_delegation_starts_its_recall_and_delays_no_other() {
     let mut world = World::new();
-    let creator = &mut world.open(1);
+    let creator = &mut world.open(9);
     let [free, held] = ["free", "held"].map(|dir| world.mkdir(creator, ROOT, dir));
     world.send(creator, Op::Session(SessionOp::Close));
     let job = &mut world.open(1);
