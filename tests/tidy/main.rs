@@ -481,7 +481,7 @@ const MACHINE_COMPONENTS: [(&str, &[&str]); 14] = [
     ("sessions", &["rows", "history"]),
     ("transfers", &["rows", "history", "sessions"]),
     ("device_actions", &["rows"]),
-    ("queue", &["rows", "sessions"]),
+    ("queue", &["rows", "history", "sessions"]),
     ("files", &["rows", "tree", "sessions"]),
     ("locks", &["rows", "tree", "sessions", "queue", "files"]),
     ("quota", &["rows", "history", "tree", "sessions", "queue", "files"]),

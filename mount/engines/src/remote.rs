@@ -3,6 +3,7 @@
 //! Paths start at the user's root. Only links to shares are followed: other targets have a meaning only in a mount.
 
 pub mod bookmark;
+mod each_share;
 mod edit;
 mod entry;
 mod error;
@@ -22,6 +23,7 @@ mod virtual_dirs;
 mod walk;
 mod wildcard;
 
+pub use each_share::in_each_share;
 pub use edit::{Destination, Move, new_inode, umask};
 pub use entry::{Child, Entry, MAX_LINKS};
 pub use error::{Advised, RemoteError, no_directory, wrong};

@@ -1,6 +1,5 @@
 //! Creates shares and manages their members.
 
-mod each;
 mod fill;
 pub mod folder;
 mod inventory;
@@ -13,5 +12,4 @@ mod space;
 mod writers;
 
 pub use crate::remote::place::is_own;
-pub use each::in_each;
 pub use resets::Resets;

@@ -148,7 +148,7 @@ def test_shares(fs, guest, top):
     assert fs.cat(f"{top}/d/file") == b"two!"
 
     run("kfs", "share", "--limit", "1MiB", top)
-    fs.pipe(f"{top}-large", bytes(2 << 20))
+    fs.pipe(f"{top}-large", noise(2 * MIB))
     with pytest.raises(OSError, match="quota exceeded") as raised:
         fs.mv(f"{top}-large", f"{top}/large")
     assert (raised.value.errno, fs.exists(f"{top}-large")) == (errno.EDQUOT, True)

@@ -5,8 +5,9 @@
 use super::{Context, Head, Key, SealError, Sealed, decrypt_record, encrypt_record, hash_of, random, read_body};
 use crate::frame::{Frame, HEADER_BYTES};
 use crate::log::MAX_RECORD_BYTES;
-use crate::message::Reply;
 use crate::msgpack;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
 
@@ -28,7 +29,7 @@ pub fn seal_compressed(
     key: &Key,
     head: &Head,
     context: &Context,
-    reply: &Reply,
+    reply: &impl Serialize,
     payload: &[u8],
 ) -> Result<Sealed, SealError> {
     let mut record = vec![0; HEADER_BYTES];
@@ -45,7 +46,7 @@ pub fn seal_compressed(
 }
 
 /// [`open`](super::open) for a reply that may be compressed. It unpacks to at most the size of a record.
-pub fn open_reply(key: &Key, frame: &Frame, context: &Context) -> Result<Reply, SealError> {
+pub fn open_reply<T: DeserializeOwned + Send>(key: &Key, frame: &Frame, context: &Context) -> Result<T, SealError> {
     let body = decrypt_record(key, frame, context, hash_of(&frame.payload()))?;
     // MessagePack's three markers of a binary.
     if !matches!(body.first(), Some(0xc4..=0xc6)) {
@@ -73,7 +74,7 @@ mod tests {
     use super::*;
     use crate::frame::{Kind, TAG_BYTES};
     use crate::log::Topic;
-    use crate::message::Outcome;
+    use crate::message::{Outcome, Reply};
     use crate::seal::{Direction, seal};
     use crate::{Epoch, NamespaceId, NotificationNo, Position};
 
@@ -93,7 +94,7 @@ mod tests {
             let sealed = seal_compressed(&key, &HEAD, &CONTEXT, &reply_of(results), b"payload").unwrap();
             let frame = Frame::parse(sealed.record).unwrap();
             assert_eq!(frame.body().len() - TAG_BYTES == PADDING_BYTES, results > 1);
-            assert_eq!(open_reply(&key, &frame, &CONTEXT).unwrap(), reply_of(results));
+            assert_eq!(open_reply::<Reply>(&key, &frame, &CONTEXT).unwrap(), reply_of(results));
         }
     }
 
@@ -103,6 +104,6 @@ mod tests {
         let huge = rmp_serde::to_vec_named(&reply_of(MAX_RECORD_BYTES)).unwrap();
         let packed = serde_bytes::ByteBuf::from(zstd::bulk::compress(&huge, 1).unwrap());
         let frame = Frame::parse(seal(&key, &HEAD, &CONTEXT, &packed, &[]).unwrap().record).unwrap();
-        assert!(matches!(open_reply(&key, &frame, &CONTEXT), Err(SealError::Unreadable { .. })));
+        assert!(matches!(open_reply::<Reply>(&key, &frame, &CONTEXT), Err(SealError::Unreadable { .. })));
     }
 }

@@ -3,7 +3,7 @@
 //! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
 //! modifier always fits its operation.
 
-use super::features::{has_assumptions, has_lenders, is_understood};
+use super::features::{has_assumptions, has_early_requests, has_lenders, is_understood};
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, Assumptions, Batch, BatchItem, BatchedChange, Burst, CopyPass, Expected, Extension,
@@ -272,6 +272,7 @@ impl DecodedRequest {
         );
         let lender = lender.filter(|_| only_reads && has_lenders(version));
         let assumes = if has_assumptions(version) { assumes } else { None };
+        let may_be_early = may_be_early && has_early_requests(version);
         if let Some(assumes) = &assumes {
             let is_awaited_change = !local && command.op().is_some_and(Op::outlives_session);
             if !is_awaited_change || !assumes.is_within_limits() {

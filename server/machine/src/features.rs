@@ -211,6 +211,11 @@ pub fn has_assumptions(version: u32) -> bool {
     Feature::Assumptions.is_in(version)
 }
 
+/// Whether [`Request::may_be_early`] counts. Earlier servers ignore that field.
+pub fn has_early_requests(version: u32) -> bool {
+    Feature::LargeJobs.is_in(version)
+}
+
 fn first_version_with(extension: &Extension) -> u32 {
     match extension {
         Extension::Feed(call) => call.machine_version(),

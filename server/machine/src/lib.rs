@@ -62,13 +62,14 @@ pub use files::quotes_over;
 pub use history::ThinningScope;
 pub use history::folder_feeds::Relayed;
 pub use notice::{Caller, Notice, ReportRequest, ShareRequest, StatusRequest};
+pub use rows::shares::folder;
 pub use rows::{HistoryLimit, OwnerCopy, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub use rows::{StoredUsage, add_usage, file_count, find_path, home_usage};
 pub use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub use transfers::Transfer;
-pub use tree::{folder, is_marked_exhausted, share_root};
+pub use tree::{is_marked_exhausted, share_root};
 
 use accounts::{Accounts, Preflights, Relocations, Revocation};
 use clients::Clients;

@@ -14,6 +14,7 @@ pub(super) use waiting::{QueuedRequest, is_stored_while_queued};
 
 use super::rows::{Shared, Transaction};
 use super::sessions::{ReplyTo, Sessions};
+use crate::history::folder_feeds::including_home;
 use proto::message::{Lease, Outcome, Refusal};
 use proto::{Ino, NamespaceId, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
@@ -132,7 +133,7 @@ impl Queue {
         if self.state.watchers.is_empty() {
             return;
         }
-        for namespace in [txn.ctx.namespace].into_iter().chain(crate::history::folder_feeds::including_home(txn)) {
+        for namespace in [txn.ctx.namespace].into_iter().chain(including_home(txn)) {
             for (session, number) in self.state.watchers.remove(&namespace).unwrap_or_default() {
                 self.complete(txn, sessions, session, number, Err(Refusal::Again), &[]);
             }

@@ -26,7 +26,7 @@ mod write;
 mod xattr_quota;
 
 pub(super) use delete::delete_name;
-pub use folders::{folder, share_root};
+pub use folders::share_root;
 pub(super) use folders::{forget_folder, forget_folders};
 pub(super) use guards::check_guards;
 pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges};

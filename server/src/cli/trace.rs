@@ -14,7 +14,7 @@ use kfs_machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
-use proto::message::{NotificationBody, Open, Request, ServerBody, Ticket, UserName};
+use proto::message::{NotificationBody, Open, Reply, Request, ServerBody, Ticket, UserName};
 use proto::seal::{Context, Direction, Key, SealError, open, open_reply};
 use proto::{NamespaceId, SessionId};
 use serde::Serialize;
@@ -239,7 +239,7 @@ impl Trace {
                 let of_number = (session, header.number, [0; 32])..=(session, header.number, [0xff; 32]);
                 let requests = self.requests.known.range(of_number).map(|((_, _, hash), ())| *hash);
                 requests
-                    .filter_map(|hash| open_reply(&key, frame, &context(Some(hash))).ok())
+                    .filter_map(|hash| open_reply::<Reply>(&key, frame, &context(Some(hash))).ok())
                     .map(|reply| Description::answer(&reply))
                     .next()
                     .ok_or_else(|| "reply to an unknown request".to_owned())

@@ -11,9 +11,8 @@ use kfs_engines::history::editor_files::EditorFiles;
 use kfs_engines::history::purge::Purge;
 use kfs_engines::history::when::{Moment, describe};
 use kfs_engines::history::{explain_refusal, snapshots};
-use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
-use kfs_engines::shares::in_each;
+use kfs_engines::remote::{Tree, in_each_share};
 use kfs_engines::transfer::rechunk::{copies_with_hidden_bytes, rechunk};
 use proto::message::{HistoryRequest, HistoryUsage, Mark, Op, SessionOp, ShareInfo};
 use std::ffi::OsStr;
@@ -59,8 +58,9 @@ pub async fn purge_all(tree: &Tree, before: Option<Moment>, erasure: &Erasure) -
             None => Ok(Purged::default()),
         }
     };
-    purged
-        .extend(in_each(tree, &shares, purge_share).await.context("your home is purged, but not all shared folders")?);
+    purged.extend(
+        in_each_share(tree, &shares, purge_share).await.context("your home is purged, but not all shared folders")?,
+    );
     if purged.iter().any(|it| it.has_versions) {
         kfs_base::errln!("kfs: warning: {KEPT_VERSIONS}");
     }

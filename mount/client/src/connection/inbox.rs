@@ -131,7 +131,7 @@ impl Inbox {
             Kind::Answer => {
                 let hash = awaited?;
                 let context = context(Some(hash));
-                let reply = match open_reply(&link.key, frame, &context) {
+                let reply = match open_reply::<Reply>(&link.key, frame, &context) {
                     Ok(reply) => reply,
                     Err(error) => self.decrypt_session_end(link, frame, &context).or_else(|| {
                         self.context.skip_invalid_record(&error);

@@ -5,11 +5,10 @@
 
 use super::original;
 use super::when::{Moment, part_name};
-use crate::remote::Tree;
 use crate::remote::place::path_of;
 use crate::remote::session::{Session, SessionError};
+use crate::remote::{Tree, in_each_share};
 use crate::report::Reporter;
-use crate::shares::in_each;
 use anyhow::{Context, Result, bail, ensure};
 use proto::message::{HistoryRequest, Mark, Op, Refusal, SessionOp, ShareInfo, Snapshot, When};
 
@@ -144,7 +143,7 @@ async fn each_part<T>(
     work: impl AsyncFn(&ShareInfo, &Session, &str) -> Result<T>,
 ) -> Result<Vec<T>> {
     let part = part_name(&tree.session.own_key().name, name);
-    in_each(tree, &tree.own_shares().await?, async |share, inner| work(share, &inner.session, &part).await).await
+    in_each_share(tree, &tree.own_shares().await?, async |share, inner| work(share, &inner.session, &part).await).await
 }
 
 async fn add(session: &Session, name: &str, mark: Mark) -> Result<()> {

@@ -2,10 +2,12 @@
 //!
 //! New and resumed requests take the same path.
 
+use super::batch::{BatchReply, BatchRequest};
 use crate::accounts::Relocations;
 use crate::clients::Clients;
-use crate::command::{ClientRequest, Command, Modifier, OpResult, respond};
+use crate::command::{ClientRequest, Command, DecodedRequest, Modifier, OpResult, respond};
 use crate::features::Feature;
+use crate::limits::limits;
 use crate::rows::{Transaction, reserved_amount};
 use crate::sessions::{ReplyTo, Sessions};
 use crate::transfers;
@@ -13,7 +15,9 @@ use crate::tree::{self, Others};
 use crate::{Machine, history, locks};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{FileKind, HistoryRequest, Lease, Op, Outcome, Refusal, Response, Upload};
+use proto::message::{
+    Acked, Assumptions, FileKind, HistoryRequest, Lease, Op, Outcome, Refusal, Request, Response, Upload,
+};
 use proto::planted::{Bug, planted};
 use std::collections::BTreeSet;
 
@@ -212,6 +216,77 @@ impl Machine {
         tree::settle_usage(txn);
         txn.ctx.at = first;
         self.clients.quotas.spend(txn, &mut self.clients.sessions, id, request);
+    }
+
+    /// Executes the items like separate requests.
+    pub(super) fn serve_batch(&mut self, txn: &mut Transaction, to: ReplyTo, batch: BatchRequest, repeat: bool) {
+        let BatchRequest { items, mut payload, lender, append_time_ms } = batch;
+        if items.iter().map(|item| item.payload_bytes as usize).sum::<usize>() != payload.len() {
+            return self.clients.refuse(txn, to, Refusal::Invalid);
+        }
+        let is_change = items[0].op.is_change();
+        let frame_at = txn.ctx.at;
+        let mut assumes: Option<Box<Assumptions>> = None;
+        let mut reply = BatchReply::default();
+        for (number, item) in (0..).zip(items) {
+            if number > 0 {
+                if reply.is_full() || txn.ledger.rows_removed >= limits().cut_at_once / 2 {
+                    break;
+                }
+                txn.ctx.at.index += 1;
+                // The item must not reference a chunk that an earlier one has freed.
+                self.clients.uploads.mark_freed(txn, &self.clients.sessions);
+            }
+            if let Some(own) = item.assumes {
+                assumes = (*own != Assumptions::default()).then_some(own);
+            }
+            let guards = assumes.iter().flat_map(|assumes| &assumes.guards);
+            reply.other_reads += guards.map(|guard| guard.names.len()).sum::<usize>();
+            let own_payload = payload.split_to(item.payload_bytes as usize);
+            let bare = Request::bare(Acked::default(), item.time, item.op);
+            let request = Request { lender, assumes: assumes.clone(), ..bare };
+            let request = DecodedRequest::new(request, item.extension, txn.ctx.version).and_then(|request| {
+                self.attach_payload(request, own_payload, frame_at.of_change(number), append_time_ms)
+            });
+            txn.results.reset_request();
+            let result = match request {
+                Ok(request) => self.execute_item(txn, to, &request, repeat),
+                Err(refusal) => (Err(refusal), Bytes::new()),
+            };
+            reply.reads.append(&mut txn.results.reads);
+            reply.changes.extend(txn.results.changes.drain(..));
+            if !reply.push(result, is_change) {
+                break;
+            }
+        }
+        txn.results.reset_request();
+        reply.reads.sort_unstable();
+        reply.reads.dedup();
+        txn.results.reads = reply.reads;
+        txn.results.changes.extend(reply.changes);
+        self.clients.reply(txn, to, Ok(Outcome::Each(reply.results)), reply.payload.freeze(), is_change);
+    }
+
+    fn execute_item(&mut self, txn: &mut Transaction, to: ReplyTo, request: &ClientRequest, repeat: bool) -> OpResult {
+        let refused = |refusal| (Err(refusal), Bytes::new());
+        self.prepare(txn, to.session, request);
+        if !self.clients.sessions.is_permitted(to.session, request) {
+            return refused(Refusal::NotPermitted);
+        }
+        if let Command::Past { view, mark, .. } = &request.command {
+            let read = self.retention.read_at(txn, view, mark, &mut Vec::new());
+            return read.map_or_else(refused, |(outcome, payload)| (Ok(outcome), payload));
+        }
+        if self.clients.queue.must_follow(to.session, request).is_some() {
+            return refused(Refusal::Again);
+        }
+        match self.execute_or_wait(txn, to, request, repeat) {
+            Ok(result) => result,
+            Err(leases) => {
+                self.clients.recall_early(txn, to.session, request, leases);
+                refused(Refusal::Again)
+            }
+        }
     }
 }
 

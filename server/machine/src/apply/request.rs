@@ -78,8 +78,7 @@ impl Machine {
         }
         let request = self.decode_request(&session.key, frame)?;
         let to = ReplyTo { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
-        let may_be_early =
-            txn.ctx.has(Feature::LargeJobs) && request.as_ref().is_ok_and(|request| request.may_be_early);
+        let may_be_early = request.as_ref().is_ok_and(|request| request.may_be_early);
         if may_be_early && self.clients.sessions.keep_early(id, frame) {
             return Ok(None);
         }

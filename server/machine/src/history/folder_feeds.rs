@@ -11,9 +11,8 @@ use super::State;
 use super::feed::{self, ChangeRow, Detail, Shared, feed_key};
 use super::feed_names::{self, MAX_PATH_BYTES};
 use super::feed_record::{append_row, new_row, recording_feed};
-use crate::features::Feature;
 use crate::rows::Transaction;
-use crate::tree;
+use crate::rows::shares::folder;
 use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FileKind, Lease, Outcome};
 use proto::{Ino, NamespaceId};
@@ -89,7 +88,7 @@ pub(super) fn changed_folder(txn: &mut Transaction, outcome: &Outcome) -> Option
 
 /// The home whose feed includes the changes of the current share.
 pub fn including_home(txn: &mut Transaction) -> Option<NamespaceId> {
-    if !txn.ctx.namespace.is_share() || !txn.ctx.has(Feature::FolderFeeds) {
+    if !txn.ctx.namespace.is_share() {
         return None;
     }
     let home = txn.rows.quota_namespace(txn.ctx.namespace);
@@ -116,7 +115,7 @@ fn append_rescan(txn: &mut Transaction, share: NamespaceId, kind: FileKind) -> b
 /// Adds a share's changes to the current home's feed. Returns false if the share has no folder there.
 fn append(txn: &mut Transaction, share: NamespaceId, rows: Vec<ChangeRow>) -> bool {
     let home = txn.ctx.namespace;
-    let Some(link) = tree::folder(txn.rows.kv(), home, share).link() else { return false };
+    let Some(link) = folder(txn.rows.kv(), home, share).link() else { return false };
     let Some((dir, name)) = feed_names::names_of(&mut txn.rows, link, 1).pop() else { return false };
     let Some(mut feed) = recording_feed(txn) else { return false };
     let folder = feed_names::path_of(txn, dir, &name);

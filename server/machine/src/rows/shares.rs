@@ -4,7 +4,7 @@ use super::Rows;
 use super::schema::{Key, NamespaceRow, decode, namespace_key, prefix_end, table};
 use super::transaction::Transaction;
 use crate::kv::Kv;
-use proto::message::{Member, OwnerKeys, PerResource, Quota, Resource, Role, ShareInfo, UserName};
+use proto::message::{Folder, Member, OwnerKeys, PerResource, Quota, Resource, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -125,6 +125,14 @@ pub enum HistoryLimit {
 pub struct PolicyChange {
     pub limit: Option<HistoryLimit>,
     pub protect_ms: Option<u64>,
+}
+
+pub fn folder(kv: &mut dyn Kv, home: NamespaceId, share: NamespaceId) -> Folder {
+    kv.get(&folder_key(home, share)).map(|row| decode(&row)).unwrap_or_default()
+}
+
+pub fn folder_key(home: NamespaceId, share: NamespaceId) -> Vec<u8> {
+    key(kind::FOLDER, home).u32(share.0).done()
 }
 
 impl Rows<'_> {

@@ -8,17 +8,13 @@ use crate::features::Feature;
 use crate::history::folder_feeds;
 use crate::kv::Kv;
 use crate::notice::Notice;
-use crate::rows::shares::{key, kind};
+use crate::rows::shares::{folder, folder_key, key, kind};
 use crate::rows::{InodeRow, Transaction, decode, inode_key};
 use proto::message::{Attr, FileKind, Folder, NewInode, Outcome, Refusal};
 use proto::{Ino, NamespaceId};
 
 /// The most shares that one home may name. Those in other partitions cannot be checked for existence.
 const MAX_ROWS: usize = 4096;
-
-pub fn folder(kv: &mut dyn Kv, home: NamespaceId, share: NamespaceId) -> Folder {
-    kv.get(&folder_key(home, share)).map(|row| decode(&row)).unwrap_or_default()
-}
 
 pub fn share_root(kv: &mut dyn Kv, share: NamespaceId) -> Option<Attr> {
     kv.get(&inode_key(Ino::root(share))).map(|row| decode::<InodeRow>(&row).attr)
@@ -125,8 +121,4 @@ fn save(txn: &mut Transaction, share: NamespaceId, folder: Folder) {
     let home = txn.ctx.namespace;
     txn.rows.put(&folder_key(home, share), &folder);
     txn.results.notices.push(Notice::SharesChanged(home));
-}
-
-fn folder_key(home: NamespaceId, share: NamespaceId) -> Vec<u8> {
-    key(kind::FOLDER, home).u32(share.0).done()
 }

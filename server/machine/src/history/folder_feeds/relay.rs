@@ -6,7 +6,7 @@ use crate::history::feed::{self, ChangeRow, Detail, Selection};
 use crate::history::feed_record::{new_row, recording_feed};
 use crate::history::intern_author;
 use crate::rows::Transaction;
-use crate::tree;
+use crate::rows::shares::folder;
 use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedResponse, FileKind, Lease};
 use proto::{Ino, NamespaceId};
@@ -30,7 +30,7 @@ pub fn next_relayed(own: &mut Transaction, other: &mut Transaction, home: Namesp
     let is_given_away = |share: &&NamespaceId| other.rows.share(**share).is_some_and(|row| row.owner_home != home);
     let mut due =
         Vec::from_iter(feeds.relayed.keys().filter(is_given_away).map(|share| Relayed::End { home, share: *share }));
-    shares.retain(|share| tree::folder(own.rows.kv(), home, *share).link().is_some());
+    shares.retain(|share| folder(own.rows.kv(), home, *share).link().is_some());
     let next = |share: NamespaceId| other.within(share, |txn| next_of(txn, home, feeds.relayed.get(&share).copied()));
     due.extend(shares.into_iter().filter_map(next));
     due

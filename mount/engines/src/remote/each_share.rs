@@ -1,7 +1,7 @@
 //! Extends an operation on a home to the shares that its user owns.
 
-use crate::remote::Tree;
-use crate::remote::place::path_of;
+use super::Tree;
+use super::place::path_of;
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt, stream};
 use proto::Ino;
@@ -10,7 +10,7 @@ use proto::message::ShareInfo;
 const SHARES_IN_FLIGHT: usize = 8;
 
 /// Runs `work` in each share, also after a failure. The error names each share that has failed.
-pub async fn in_each<T>(
+pub async fn in_each_share<T>(
     home: &Tree,
     shares: &[ShareInfo],
     work: impl AsyncFn(&ShareInfo, &Tree) -> Result<T>,
