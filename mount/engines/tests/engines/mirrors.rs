@@ -190,18 +190,18 @@ fn a_download_costs_what_has_changed() {
 fn a_rename_passes_through_two_mirrors_without_content() {
     Machine::test(0, async |machine, random| {
         let source = machine.fill(random, 2, 2)?;
-        for name in ["same", "edited"] {
-            write_with_old_mtime(&source.join("year-0").join(name), &random.bytes(300 * KIB))?;
+        for (name, bytes) in [("same", 300 * KIB), ("edited", 20 * KIB)] {
+            write_with_old_mtime(&source.join("year-0").join(name), &random.bytes(bytes))?;
         }
         let upload = Nightly::new(machine, Direction::Put, source.clone()).await?;
         let download = Nightly::new(machine, Direction::Get, source.clone()).await?;
         download.run(false).await?;
 
         fs::rename(source.join("year-0"), source.join("renamed"))?;
-        write_with_old_mtime(&source.join("renamed/edited"), &random.bytes(300 * KIB))?;
+        write_with_old_mtime(&source.join("renamed/edited"), &random.bytes(20 * KIB))?;
         upload.run(false).await?;
         let cost = machine.cost("one file of two", download.run(false)).await?;
-        assert!(cost.bytes < 450 * KIB, "{cost:?}");
+        assert!(cost.bytes < 100 * KIB, "{cost:?}");
         download.check().await
     });
 }
