@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A quota makes writes reserve their space, as they do for most users.
 const QUOTA: &str = "100G";
-const COMMAND_BOUND: Duration = Duration::from_secs(3600);
+pub const COMMAND_BOUND: Duration = Duration::from_secs(3600);
 
 #[derive(clap::Args)]
 pub struct LinkArgs {

@@ -1,11 +1,10 @@
 //! Small jobs as a script runs them, with their logins, beside ssh, scp and rsync on an equal link.
 
 use crate::at_least;
-use crate::far::{LinkArgs, Sample, add_user};
-use crate::sshd::Sshd;
+use crate::far::LinkArgs;
+use crate::scripts::Scripts;
 use crate::table::Table;
 use anyhow::Result;
-use harness::Scratch;
 use harness::link::Site;
 
 #[derive(clap::Args)]
@@ -16,13 +15,6 @@ pub struct JobsArgs {
     #[arg(long, default_value_t = 3, value_parser = at_least(1))]
     rounds: usize,
 }
-
-const PRELUDE: &str = r#"
-    cd "$WORK"; export KFS_LINGER=0
-    k() { kfs "$1" --credential "$CREDENTIAL" "${@:2}"; }
-    s() { ssh $SSH "$HOST" "cd $SERVED; $*"; }
-    r() { rsync -e "ssh $SSH" "$@"; }
-"#;
 
 /// Gives both servers the same files.
 const SET_UP: &str = r#"
@@ -54,20 +46,11 @@ pub fn measure(args: &JobsArgs) -> Result<()> {
     let cluster = args.link.start_cluster(&site)?;
     let mut table = Table::default();
     for round in 0..args.rounds {
-        let device = add_user(&cluster, &format!("user{round}"))?.with_saved_login(&cluster)?;
-        let sshd = Sshd::start_at(&site)?;
-        let work = Scratch::new("jobs");
-        let target = sshd.target();
-        let shell = |script: &str| {
-            let shell = cluster.shell(&format!("{PRELUDE}{script}")).env("WORK", work.path());
-            let shell = shell.env("CREDENTIAL", device.credential()).env("SERVED", sshd.served_dir());
-            shell.env("HOST", target.split(':').next().unwrap_or_default()).env("SSH", sshd.client_args().join(" "))
-        };
-        shell(SET_UP).finish()?;
-        let link = site.link(args.link.conditions())?;
-        let time = |script: &str| Sample::of_command(&link, &mut shell(script).command).map(|sample| sample.seconds);
+        let scripts = Scripts::new(&site, &cluster, &args.link, round)?;
+        scripts.prepare(SET_UP)?;
         for [name, ours, theirs] in JOBS {
-            let [ours, theirs] = [time(ours)?, time(theirs)?];
+            let ours = scripts.cost(ours)?.seconds;
+            let theirs = scripts.cost(theirs)?.seconds;
             table.record(&format!("{name}, s"), ours).compare("ssh", theirs, theirs / ours);
         }
     }

@@ -17,8 +17,10 @@ mod former_names;
 mod growth;
 mod jobs;
 mod large;
+mod nightly;
 mod peers;
 mod raw;
+mod scripts;
 mod sessions;
 mod shares;
 mod sshd;
@@ -57,6 +59,8 @@ enum Beside {
     Distant(peers::distant::DistantArgs),
     /// Small commands at a distance, with their logins, beside ssh and rsync.
     Jobs(jobs::JobsArgs),
+    /// Mirrors and other jobs of a large tree at a distance, beside rsync and ssh.
+    Nightly(nightly::NightlyArgs),
     /// Time and traffic of small edits to large files on a slow link, beside rsync and Syncthing.
     Edits(edits::EditsArgs),
     /// Time and peak memory of the commands that walk a large tree, at a distance.
@@ -157,6 +161,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Distant(distant)) => peers::distant::measure(distant),
         Some(Beside::Edits(edits)) => edits::measure(edits),
         Some(Beside::Jobs(jobs)) => jobs::measure(jobs),
+        Some(Beside::Nightly(nightly)) => nightly::measure(nightly),
         Some(Beside::Trees(trees)) => trees::measure(trees),
         Some(Beside::Peers(peers)) => peers::measure(peers),
         Some(Beside::Overhead(overhead)) => peers::overhead::measure(overhead),
@@ -191,6 +196,7 @@ fn measure_all(all: &AllArgs) -> Result<()> {
         words("distant --distance 20 --rate 100"),
         words("distant --rate 8 --photos 16 --photo-size 700 --bulk 8"),
         words("jobs"),
+        words("nightly"),
         words("edits"),
         words("trees"),
         words("overhead"),
