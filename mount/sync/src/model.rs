@@ -3,11 +3,16 @@
 pub mod checksum;
 mod choices;
 mod errors;
+mod facts;
 pub mod host;
 mod node;
 mod path;
 mod policy;
 mod questions;
+mod reasons;
 mod sketch;
+mod verdict;
 
-pub use {choices::*, errors::*, node::*, path::*, policy::*, questions::*, sketch::*};
+pub use {
+    choices::*, errors::*, facts::*, node::*, path::*, policy::*, questions::*, reasons::*, sketch::*, verdict::*,
+};

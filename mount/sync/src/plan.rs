@@ -94,7 +94,7 @@ pub fn plan(items: &Items) -> Plan {
         if two_way.is_some() && step.is_none() {
             differences.push(path.clone());
         }
-        kept.extend((fate == Fate::Kept && item.skip.is_none()).then(|| path.clone()));
+        kept.extend((fate == Fate::Kept && item.skip().is_none()).then(|| path.clone()));
         if item.has_two_kinds() {
             blocked.insert(path.clone());
         }
@@ -119,7 +119,7 @@ pub fn plan(items: &Items) -> Plan {
 }
 
 fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
-    if let Some(skip) = item.skip {
+    if let Some(skip) = item.skip() {
         let fate = if matches!(skip, Skip::Ignored | Skip::Withheld) { Fate::Kept } else { Fate::Stays };
         return ((!item.keeps_base() && item.base.is_some()).then_some(Step::Forget), fate);
     }

@@ -7,7 +7,7 @@ mod versions;
 
 use crate::events::{Events, follow_feed};
 use crate::local::Disk;
-use crate::model::{Busy, Node, RelPath, is_reserved};
+use crate::model::{Busy, ClosedShare, Node, Reason, RelPath, is_reserved};
 use crate::state::{Note, Pairing, State};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
@@ -33,9 +33,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::task::JoinSet;
-
-const LOST: &str = "its share was deleted, or you are not a member; move any local copy out of this folder, then \
-    remove any remote link with `kfs rm`";
 
 pub struct Namespace {
     pub client: Client,
@@ -75,7 +72,7 @@ pub enum Entrance {
     },
     /// The link is not the share's folder.
     Symlink,
-    Closed(&'static str),
+    Closed(ClosedShare),
     /// The user is a member, but is suspended, or the share's key has changed or cannot be decrypted.
     Locked(anyhow::Error),
 }
@@ -167,7 +164,7 @@ impl Namespaces {
             // A share that the user has given away keeps syncing, also through a link that has been made again.
             Some(share) if !is_own(&share) && self.entrances.contains_key(&share.namespace) => share,
             Some(share) if is_followed || is_folder(link, target, &share, false) => share,
-            None if is_followed || link.folder_of().is_some() => return Ok(Entrance::Closed(LOST)),
+            None if is_followed || link.folder_of().is_some() => return Ok(Entrance::Closed(ClosedShare::Lost)),
             _ => {
                 self.has_unfollowed_link = true;
                 return Ok(Entrance::Symlink);
@@ -178,9 +175,7 @@ impl Namespaces {
         }
         let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
         if self.has_other_link(&share, path).await? {
-            return Ok(Entrance::Closed(
-                "another path in this folder leads to the same share; run `kfs rm` on the one that is a symlink",
-            ));
+            return Ok(Entrance::Closed(ClosedShare::Duplicate));
         }
         let is_new = known != Some(path) || !self.shares.contains_key(&id);
         if is_new {
@@ -209,7 +204,8 @@ impl Namespaces {
 
     /// Puts a share's directory back on the server at `path`, which has this remote directory and name.
     pub async fn relink(&self, id: NamespaceId, path: &RelPath, place: (Ino, Name)) -> Result<()> {
-        let share = &find_share(&self.home().shares().await?, |share| share.namespace == id).context(LOST)?;
+        let share = &find_share(&self.home().shares().await?, |share| share.namespace == id)
+            .context(Reason::LostShare.why())?;
         let Namespace { tree, uploader, .. } = &self.top;
         let root = tree.resolve(&self.remote_root).await?.ino;
         if let Some(other) = search::path_in(self, root, self.links.link_to(Ino::root(id))).await? {

@@ -2,6 +2,7 @@
 //!
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
+mod examine;
 pub mod joins;
 pub mod markers;
 pub mod moves;
@@ -12,24 +13,20 @@ pub mod survey;
 use crate::events::{Freshness, LocalWatcher};
 use crate::local::conflict::is_conflict_copy;
 use crate::local::git::{self, Index};
-use crate::local::{Disk, RuleFile, RuleKind, Rules, hash_blocks, is_mountpoint, is_open_for_writing, modes, stat};
+use crate::local::{Disk, RuleFile, RuleKind, Rules, is_mountpoint, stat};
 use crate::model::{
-    Base, Busy, Direction, FileId, IGNORE_FILE, Item, Items, Node, Reason, RelPath, SPECIAL_FILE, Scope, Side, Sketch,
-    Skip, Stamp, is_reserved,
+    Base, Busy, ClosedShare, Direction, Facts, FileId, IGNORE_FILE, Item, Items, Node, RelPath, Scope, Side, Sketch,
+    Verdict, decide,
 };
 use crate::plan::renames;
-use crate::privacy::{
-    Cause, Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links, is_issued_secret, may_upload_tracked,
-    own_file_reason, withheld_reason,
-};
+use crate::privacy::{Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links};
 use crate::remote::{Entrance, Namespaces};
 use crate::state::{Pairing, Snapshot, Update};
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
+use examine::Examiner;
 use futures_util::future::join_all;
 use kfs_engines::remote::{LISTINGS_IN_FLIGHT, RemoteError};
-use kfs_engines::transfer::attributes::local_mode;
-use kfs_engines::transfer::own_files;
 use proto::Ino;
 use proto::message::{Attr, FileKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,8 +35,6 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
-/// The hashes of such a file take 32 MiB.
-const MAX_FILE_BYTES: u64 = 1 << 40;
 /// The directories that one request names: enough to fill its reply, but few enough to keep several requests busy.
 const DIRS_PER_WALK: std::ops::RangeInclusive<usize> = 32..=512;
 
@@ -62,8 +57,8 @@ pub struct Scanner<'a> {
 pub struct Scan {
     pub items: Items,
     pub errors: Vec<(RelPath, anyhow::Error)>,
-    /// Excluded paths that the user has not ignored, with the reason.
-    pub skipped: BTreeMap<RelPath, Reason>,
+    /// The verdicts that the status lists.
+    pub skipped: BTreeMap<RelPath, Verdict>,
     pub conflicts: Vec<RelPath>,
     pub links: Links,
     pub git_dirs: BTreeSet<RelPath>,
@@ -115,7 +110,9 @@ struct Backlog {
 struct Entry {
     item: Item,
     error: Option<io::Error>,
-    unsupported: Option<&'static str>,
+    /// The local file is one of kfs's own, or a copy of one.
+    is_own_file: bool,
+    is_mountpoint: bool,
     /// The remote file's full mode. With an ACL, it has more bits than the node's mode.
     remote_mode: u32,
     /// A remote link to a share, and its target.
@@ -134,24 +131,31 @@ impl Entry {
 impl Scan {
     /// Leaves a tree to a later round.
     pub fn postpone(&mut self, tree: &RelPath) {
-        self.leave_out(tree);
+        self.leave_out(tree, |facts| facts.is_unreadable = true);
         self.errors.push((tree.clone(), Busy::Changed.into()));
     }
 
-    /// Skips the copy of a private tree.
-    pub fn withhold(&mut self, tree: RelPath) {
-        if let Some(item) = self.items.get_mut(&tree) {
-            item.skip = Some(Skip::Withheld);
-            self.leave_out(&tree);
-            self.skipped.insert(tree, Cause::Copy.reason());
-        }
-    }
-
-    pub fn leave_out(&mut self, tree: &RelPath) {
+    /// Notes why a tree is not synced, and drops its content from the scan.
+    pub fn leave_out(&mut self, tree: &RelPath, add: impl FnOnce(&mut Facts)) {
         for path in Vec::from_iter(tree.below(&self.items).map(|(path, _)| path.clone())) {
             self.items.remove(&path);
         }
-        self.items.entry(tree.clone()).and_modify(|item| item.skip = item.skip.or(Some(Skip::Unreadable)));
+        self.note(tree, add);
+    }
+
+    /// Adds facts about a path, which need not have an item.
+    pub fn note(&mut self, path: &RelPath, add: impl FnOnce(&mut Facts)) {
+        let mut unscanned = Item::default();
+        let decided = &mut self.items.get_mut(path).unwrap_or(&mut unscanned).decided;
+        decided.note(add);
+        let verdict = decided.verdict();
+        self.list(path, verdict);
+    }
+
+    fn list(&mut self, path: &RelPath, verdict: Verdict) {
+        if verdict.is_listed() {
+            self.skipped.insert(path.clone(), verdict);
+        }
     }
 }
 
@@ -284,7 +288,7 @@ impl Scanner<'_> {
     ) -> Result<()> {
         for (path, mut entry) in self.complete(&mut dir, remote)? {
             if entry.share.is_some() {
-                entry.item.skip = self.left_out(&dir, &path, &entry.item, true);
+                self.examiner(&dir, &path).note_name(&mut entry.item, true);
                 self.enter_share(&path, &mut entry, namespaces).await?;
             }
             if let Some(below) = self.add(&dir, path, entry) {
@@ -296,16 +300,18 @@ impl Scanner<'_> {
 
     /// Replaces a share's folder with the root of that share.
     async fn enter_share(&mut self, path: &RelPath, entry: &mut Entry, namespaces: &mut Namespaces) -> Result<()> {
-        let Some(share) = entry.share.take().filter(|_| entry.item.skip.is_none()) else { return Ok(()) };
+        let Some(share) = entry.share.take().filter(|_| entry.item.skip().is_none()) else { return Ok(()) };
         if let Some(own) = Pairing::load(&self.disk.join(path)).transpose() {
-            entry.unsupported = Some("it is a share that is paired as a folder of its own");
-            entry.item.skip = own.is_err().then_some(Skip::Unreadable);
+            entry.item.decided.note(|facts| {
+                facts.is_paired = own.is_ok();
+                facts.is_unreadable = own.is_err();
+            });
             self.found.errors.extend(own.err().map(|error| (path.clone(), error)));
             return Ok(());
         }
         let (link, target) = *share;
         let has_local_dir = entry.item.before(Side::Local).or(entry.item.now.local).is_some_and(|node| node.is_dir());
-        match namespaces.enter(path, &link, &target, has_local_dir).await? {
+        let closed = match namespaces.enter(path, &link, &target, has_local_dir).await? {
             Entrance::Symlink => return Ok(()),
             Entrance::Open { root, is_new, is_own } => {
                 entry.item.is_foreign_share = !is_own;
@@ -317,14 +323,20 @@ impl Scanner<'_> {
                 }
                 return Ok(());
             }
-            Entrance::Locked(error) => self.found.errors.push((path.clone(), error)),
-            // Local edits wait there, so the folder is not up to date.
-            Entrance::Closed(reason) if entry.item.now.local.is_some() => {
-                self.found.errors.push((path.clone(), anyhow!(reason)))
+            Entrance::Locked(error) => {
+                self.found.errors.push((path.clone(), error));
+                ClosedShare::Locked
             }
-            Entrance::Closed(reason) => _ = self.found.skipped.insert(path.clone(), reason.into()),
-        }
-        entry.item.skip = Some(Skip::LostShare);
+            Entrance::Closed(closed) => {
+                // Local edits wait there, so the folder is not up to date.
+                if entry.item.now.local.is_some() {
+                    let reason = decide(&Facts { share: Some(closed), ..Facts::default() });
+                    self.found.errors.push((path.clone(), anyhow!("{reason}")));
+                }
+                closed
+            }
+        };
+        entry.item.decided.note(|facts| facts.share = Some(closed));
         if let Some(link) = entry.item.now.remote
             && let Some(root) = namespaces.links.root_behind(link.ino())
             // An open share is at the path of another link.
@@ -430,12 +442,9 @@ impl Scanner<'_> {
                 let is_own = own.has_file(&meta) || own.has_copy(&meta, || self.disk.join(&path));
                 let entry = entries.entry(path).or_default();
                 entry.item.now.local = Some(Node::local(&meta));
-                if is_own {
-                    entry.unsupported = Some(own_files::REASON);
-                } else if is_foreign {
-                    // Unmounting it would look like deleting its files.
-                    entry.unsupported = Some("it is on another filesystem; sync it as a folder of its own");
-                }
+                entry.is_own_file = is_own;
+                // Unmounting it would look like deleting its files.
+                entry.is_mountpoint = is_foreign;
             }
         };
         if let Some(only) = &dir.only {
@@ -458,18 +467,19 @@ impl Scanner<'_> {
     fn add(&mut self, parent: &Dir, path: RelPath, entry: Entry) -> Option<Dir> {
         let (is_read_only, direction) = (parent.is_read_only || entry.is_read_only, self.pairing.choices.direction);
         let direction = if is_read_only && direction == Direction::TwoWay { Direction::ReceiveOnly } else { direction };
-        let item = Item { frozen: direction.frozen(), ..self.examine(parent, &path, entry) };
+        let item = Item { frozen: direction.frozen(), ..self.examiner(parent, &path).examine(entry) };
+        self.found.list(&path, item.decided.verdict());
         let conflict_side = item.frozen.map_or(Side::Local, Side::other);
-        if item.skip.is_none() && item.now[conflict_side].is_some() && is_conflict_copy(&path) {
+        if item.skip().is_none() && item.now[conflict_side].is_some() && is_conflict_copy(&path) {
             self.found.conflicts.push(path.clone());
         }
         let [local, remote] = Side::BOTH.map(|side| item.now[side].filter(Node::is_dir));
         let is_dir = local.or(remote).or(item.before(Side::Local).filter(Node::is_dir)).is_some();
         let is_same = Side::BOTH.into_iter().all(|side| item.has_same_id(side));
-        if is_dir && (!is_same || item.pause.is_some() && item.skip.is_none()) && !self.scope.covers_tree(&path) {
+        if is_dir && (!is_same || item.pause.is_some() && item.skip().is_none()) && !self.scope.covers_tree(&path) {
             self.scope.add_tree(path.clone());
         }
-        let dir = (is_dir && item.skip.is_none()).then(|| Dir {
+        let dir = (is_dir && item.skip().is_none()).then(|| Dir {
             path: path.clone(),
             local: parent.local.zip(local).map(|((device, _), node)| (device, node.id)),
             remote: remote.map(|node| node.ino()),
@@ -488,7 +498,7 @@ impl Scanner<'_> {
         let matches_base = !item.is_edited && Side::BOTH.into_iter().all(|side| item.now[side] == item.before(side));
         // An upload that has kept a new remote mode leaves the modes different.
         let has_two_modes = item.both().is_some_and(|now| now.local.mode != now.remote.mode);
-        if is_dir || item.skip.is_some() || item.pause.is_some() || !matches_base || has_two_modes {
+        if is_dir || item.skip().is_some() || item.pause.is_some() || !matches_base || has_two_modes {
             self.found.items.insert(path, item);
         } else if let Some(mut base) = item.base
             && self.complete_content(&path, &mut base)
@@ -525,157 +535,13 @@ impl Scanner<'_> {
             && (item.base.is_some() || Side::BOTH.into_iter().any(is_known))
     }
 
-    /// Decides whether an entry is skipped, and whether its local content has changed.
-    fn examine(&mut self, parent: &Dir, path: &RelPath, entry: Entry) -> Item {
-        let Entry { mut item, error, unsupported, remote_mode, .. } = entry;
-        item.holds_own_files = self.disk.own_files.has_path_below(path.as_path());
-        let nodes = || item.now.local.iter().chain(&item.now.remote);
-        let is_special = nodes().any(|node| !matches!(node.kind, FileKind::File | FileKind::Dir | FileKind::Symlink));
-        let unsupported = own_file_reason(&self.disk.own_files, path, &item)
-            .or(unsupported)
-            .or(is_special.then_some(SPECIAL_FILE))
-            .or(nodes().any(|node| node.size > MAX_FILE_BYTES).then_some("it is larger than 1 TiB"));
-        if item.skip.is_some() {
-            return item;
-        }
-        let mut skip = nodes().find_map(|node| self.left_out(parent, path, &item, node.is_dir()));
-        if let Some(local) = item.now.local.filter(|_| unsupported == Some(own_files::REASON)) {
-            self.withheld.secrets.add(path, local, self.disk);
-        } else if skip.is_none() && !is_reserved(path.name()) && self.withheld.was_secret(path, &item, self.disk) {
-            self.withheld.set_cause(path, Cause::Secret);
-            skip = Some(Skip::Withheld);
-        }
-        if skip.is_some() {
-            let reason = || withheld_reason(self.disk, path, &item, self.withheld.cause(path));
-            self.found.skipped.extend((skip == Some(Skip::Withheld)).then(|| (path.clone(), reason())));
-            item.skip = skip;
-        } else if unsupported.is_some() || is_reserved(path.name()) {
-            self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason.into())));
-            item.skip = Some(Skip::Excluded);
-        } else {
-            let error = error.or_else(|| self.apply_acls(path, &mut item, remote_mode).err());
-            // Writes through a mapping, and a write call in progress, do not move the ctime again.
-            let changed =
-                item.now.local.filter(|now| now.kind == FileKind::File && Some(*now) != item.before(Side::Local));
-            if changed.is_some_and(|now| !now.is_recent() && is_open_for_writing(&self.disk.join(path))) {
-                item.now.local = changed.map(Node::unverified);
-            }
-            if let Some(repository) =
-                parent.rules.repository.as_ref().filter(|_| changed.is_some() && item.base.is_none())
-            {
-                item.is_staged = !path.is_in_dot_git() && repository.has_staged(self.disk, path);
-            }
-            match error.map_or_else(|| Ok(!self.accept_refresh(path, &mut item) && self.is_edited(path, &item)?), Err) {
-                Ok(true) if self.found.invalid_rules.contains(path) => item.skip = Some(Skip::Unreadable),
-                Ok(true) => item.is_edited = true,
-                Ok(false) => {
-                    // A split index has had no digest during its download, which came with that of its other half.
-                    let now = changed.filter(|_| item.is_unchanged(Side::Local));
-                    if let Some((base, now)) = item.base.as_mut().zip(now) {
-                        let digest = &mut base.content.index_digest;
-                        *digest = digest.or_else(|| Index::digest_of(self.disk, path, now));
-                    }
-                }
-                Err(error) => {
-                    self.found.errors.push((path.clone(), error.into()));
-                    item.skip = Some(Skip::Unreadable);
-                }
-            }
-            let unsent = item.now.local.filter(|_| item.skip.is_none() && (item.is_edited || item.base.is_none()));
-            if unsent.is_some_and(|local| is_issued_secret(self.disk, path, local)) {
-                self.found.skipped.insert(path.clone(), own_files::REASON.into());
-                item.skip = Some(Skip::Excluded);
-            }
-        }
-        item
-    }
-
-    /// Whether the user's rules or choices exclude an entry.
-    fn left_out(&mut self, parent: &Dir, path: &RelPath, item: &Item, is_dir: bool) -> Option<Skip> {
-        let has_rules = || {
-            self.sources.governed_by(path).next().is_some()
-                || parent.rules.obeys_git && path.may_have_rules()
-                || self.found.links.values().flatten().any(|target| target.is_within(path))
-        };
-        let is_local_only = || {
-            let is_new = !is_dir && item.base.is_none() && item.now.remote.is_none();
-            is_new && (parent.rules.excludes_original_of(path) || git::kind(self.disk, path) == Some(git::Kind::Local))
-        };
-        // A corrected configuration ends the pause that an invalid one has caused.
-        let has_git_config = || path.is_dot_git() || path.name() == b"config" && path.parent().is_dot_git();
-        // The unknown rules of a paused directory may include a synced path again.
-        if parent.rules.excludes(path, is_dir) && !(parent.is_paused && item.base.is_some()) || is_local_only() {
-            Some(Skip::Ignored)
-        } else if !self.pairing.choices.only.includes(path, is_dir) && !has_rules() {
-            Some(Skip::Unselected)
-        } else if parent.is_paused && !has_rules() && !has_git_config() {
-            Some(Skip::Unreadable)
-        } else {
-            let is_unknown =
-                self.withheld.is_unknown(path, item, self.pairing.choices.direction == Direction::SendOnly);
-            // A backup that was synced before its original was ignored has never been private.
-            let is_synced_backup =
-                || item.base.is_some() && item.pause.is_none() && parent.rules.excludes_original_of(path);
-            let is_recorded =
-                item.now.local.is_some() && self.withheld.contains(path, &self.found.items) && !is_synced_backup();
-            if is_unknown && !is_recorded {
-                self.withheld.set_cause(path, Cause::LostRecords);
-            }
-            let is_unstaged = item.now.local.is_some_and(|local| {
-                parent.rules.git_matches(path, local.is_dir())
-                    && !item.now.remote.is_some_and(|remote| remote.looks_like(local))
-                    && !self.withheld.is_released(path)
-                    && !may_upload_tracked(&parent.rules, self.disk, self.base, path, local)
-            });
-            if is_unstaged && !is_recorded {
-                self.withheld.set_cause(path, Cause::Tracked);
-            }
-            ((is_unknown || is_recorded || is_unstaged) && !is_reserved(path.name())).then_some(Skip::Withheld)
-        }
-    }
-
-    /// Reduces both modes to what may be copied without an ACL.
-    fn apply_acls(&self, path: &RelPath, item: &mut Item, remote_mode: u32) -> io::Result<()> {
-        let [local, remote] = Side::BOTH.map(|side| item.before(side));
-        if let Some(now) = &mut item.now.remote {
-            now.mode = modes::scanned(remote_mode, now.mode, remote);
-        }
-        if let Some(now) = item.now.local.as_mut().filter(|now| local.is_none_or(|before| before.mode != now.mode)) {
-            now.mode = modes::scanned(now.mode, local_mode(&self.disk.join(path), now.mode)?, local);
-        }
-        Ok(())
-    }
-
-    /// Whether it is a git index in which only cached data is new. Its new time is no change either.
-    fn accept_refresh(&self, path: &RelPath, item: &mut Item) -> bool {
-        let Some((base, now)) = item.base.as_mut().zip(item.now.local) else { return false };
-        let is_refreshed = base.content.index_digest.is_some()
-            && base.nodes.local.stamp != Stamp::Outdated
-            && (now != base.nodes.local || now.is_recent())
-            && git::is_beside_head(self.disk, path)
-            && Index::digest_of(self.disk, path, now) == base.content.index_digest;
-        if is_refreshed {
-            base.nodes.local.mtime = now.mtime;
-        }
-        is_refreshed
-    }
-
-    fn is_edited(&self, path: &RelPath, item: &Item) -> io::Result<bool> {
-        let Some((base, now)) = item.base.as_ref().zip(item.now.local) else { return Ok(false) };
-        let before = base.nodes.local;
-        if now.is_dir() || now == before && !now.is_recent() {
-            return Ok(false);
-        }
-        // An outdated base makes the file count as new, so a running upload causes no hashing.
-        Ok(before.stamp == Stamp::Outdated
-            || (now.kind, now.size) != (before.kind, before.size)
-            || hash_blocks(&self.disk.join(path), now)? != base.content.blocks)
+    fn examiner<'e>(&'e mut self, parent: &'e Dir, path: &'e RelPath) -> Examiner<'e> {
+        let Scanner { disk, pairing, sources, withheld, base, found, .. } = self;
+        Examiner { disk, pairing, sources, withheld, base, found, parent, path }
     }
 
     fn fail_dir(&mut self, path: RelPath, error: anyhow::Error) {
-        if let Some(item) = self.found.items.get_mut(&path) {
-            item.skip = Some(Skip::Unreadable);
-        }
+        self.found.note(&path, |facts| facts.is_unreadable = true);
         self.found.raced.extend(error.is::<Busy>().then(|| path.clone()));
         self.found.errors.push((path, error));
     }

@@ -13,7 +13,7 @@ pub use questions::Question;
 
 use crate::events::{Events, Request};
 use crate::local::disk::is_in_mount;
-use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, with_path};
+use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, Verdict, with_path};
 use crate::privacy::Lookout;
 use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
@@ -103,9 +103,6 @@ pub struct Report {
     kafka: serde_json::Value,
     /// `None` unless sync runs and has connected.
     speed: Option<Speed>,
-    /// The skipped paths beyond the listed ones that do not fail a flush.
-    #[serde(skip)]
-    pub(super) unlisted_harmless: usize,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -125,13 +122,18 @@ pub struct List {
     pub count: usize,
     /// The first [`MAX_LISTED`].
     items: Vec<Line>,
+    /// How many of all are skipped although the user does not miss them on the server.
+    #[serde(default, skip_serializing_if = "is_default")]
+    harmless: usize,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Line {
     path: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     reason: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_harmless: bool,
 }
 
 /// The state that a syncer shares with its socket.
@@ -267,6 +269,10 @@ fn send(dir: &Path, ask: &Ask) -> io::Result<Channel> {
     channel.send(ask).map(|()| channel)
 }
 
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 fn is_own(channel: &Channel) -> bool {
     channel.peer_uid() == Some(rustix::process::geteuid().as_raw())
 }
@@ -356,8 +362,22 @@ impl List {
         let line = |(path, files): (&RelPath, &u64)| Line {
             path: path.to_string(),
             reason: format!("{files} file{}", if *files == 1 { "" } else { "s" }),
+            ..Line::default()
         };
-        List { count: holds.len(), items: holds.iter().take(MAX_LISTED).map(line).collect() }
+        List { count: holds.len(), items: holds.iter().take(MAX_LISTED).map(line).collect(), harmless: 0 }
+    }
+
+    pub fn of_verdicts<'a>(verdicts: impl Iterator<Item = (&'a RelPath, Verdict)>) -> List {
+        let mut list = List::default();
+        for (path, verdict) in verdicts {
+            let is_harmless = !verdict.omits_content();
+            if list.items.len() < MAX_LISTED {
+                list.items.push(Line { path: path.to_string(), reason: with_path(verdict, path), is_harmless });
+            }
+            list.count += 1;
+            list.harmless += usize::from(is_harmless);
+        }
+        list
     }
 
     pub fn with_reasons<'a>(lines: impl Iterator<Item = (&'a RelPath, impl Display)>) -> List {
@@ -372,7 +392,7 @@ impl List {
         {
             let (reason, path) = (with_path(reason, path), path.to_string());
             if self.items.iter().all(|line| line.path != path) {
-                self.items.push(Line { path, reason });
+                self.items.push(Line { path, reason, ..Line::default() });
                 self.count += 1;
             }
         }

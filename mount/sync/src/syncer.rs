@@ -12,17 +12,17 @@ use crate::apply::transfers::Transfers;
 use crate::apply::unclosed::Overwrites;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::{Disk, conflict};
-use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides, omits_content};
+use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
 use crate::remote::{Namespaces, own_suspension};
 use crate::safety::{Deletions, Dependencies, Differences, Filling, Repositories, held_message};
-use crate::scan::moves::unfinished::{self, Unfinished};
+use crate::scan::moves::unfinished::Unfinished;
 use crate::scan::survey::{Findings, Survey};
 use crate::scan::{markers, relocated};
 use crate::state::{Merge, Pairing, State, Update};
 use crate::status::growing::Growing;
-use crate::status::{List, MAX_LISTED, Monitor, Phase, Question, flush};
+use crate::status::{List, Monitor, Phase, Question, flush};
 use crate::{Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
@@ -515,10 +515,9 @@ impl<'a> Syncer<'a> {
                 survey.warning().and(jiff::Timestamp::try_from(survey.scanned_at()).ok()).map(|at| format!("{at:.0}"));
             report.conflicts = List::of(survey.conflicts.iter());
             report.ignored = List::of(survey.ignored.iter());
-            let stuck = || survey.unfinished.stuck().map(|path| (path, unfinished::REASON));
-            let skipped = || survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck());
-            report.unlisted_harmless = skipped().skip(MAX_LISTED).filter(|(_, it)| !omits_content(it.why)).count();
-            report.skipped = List::with_reasons(skipped());
+            let skipped =
+                || survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(survey.unfinished.stuck());
+            report.skipped = List::of_verdicts(skipped());
             let sides = Sides { local: self.disk.root.as_path(), remote: self.pairing.remote.as_ref() };
             report.questions = Question::group(sides, self.deletions.questions().chain(skipped()));
             news

@@ -72,7 +72,7 @@ impl Freshness {
         for (path, item) in items {
             if item.is_pruned
                 || item.is_share()
-                || item.skip.is_some() && (item.now.remote.is_some() || item.base.is_some())
+                || item.skip().is_some() && (item.now.remote.is_some() || item.base.is_some())
             {
                 // A pruned tree is about to move.
                 self.hidden.add(if item.is_pruned { RelPath::default() } else { path.clone() });
@@ -80,7 +80,7 @@ impl Freshness {
         }
         self.unrecorded.retain(|path| !scope.covers(path) || is_pruned(items, path));
         let is_unrecorded = |item: &Item| {
-            let is_hidden = item.skip.is_some() && item.now.remote.is_some();
+            let is_hidden = item.skip().is_some() && item.now.remote.is_some();
             item.is_share() || is_hidden || !item.is_pruned && item.now.remote != item.before(Side::Remote)
         };
         self.unrecorded.extend(items.iter().filter(|(_, item)| is_unrecorded(item)).map(|(path, _)| path.clone()));
@@ -136,7 +136,7 @@ impl Changed {
 }
 
 fn has_changed_locally(item: &Item) -> bool {
-    (item.skip.is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)
+    (item.skip().is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What sync knows about one path: its state on each side, and its base.
 
-use super::{RelPath, Sketch, host};
+use super::{Decided, RelPath, Sketch, host};
 use kfs_engines::job::mtime_of;
 use kfs_engines::transfer::attributes::remote_mode;
 use proto::message::{Attr, Expected, FileKind};
@@ -92,6 +92,7 @@ pub struct Base {
     pub content: Content,
 }
 
+/// How the planner treats a path that is skipped or held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Skip {
     /// An ignore file matches it.
@@ -126,7 +127,7 @@ pub struct Item {
     pub is_edited: bool,
     /// Git has staged or checked out this new local file, so it is no private copy.
     pub is_staged: bool,
-    pub skip: Option<Skip>,
+    pub decided: Decided,
     /// The side that sync must not change.
     pub frozen: Option<Side>,
     /// The user has asked to discard the change on the side that is not frozen.
@@ -144,8 +145,6 @@ pub struct Item {
     pub is_elsewhere: bool,
     /// Only a likeness says that the missing local file was moved, rather than deleted.
     pub is_guessed_move: bool,
-    /// A new file has the missing local file's name, in a part of the folder that is not synced.
-    pub has_unsynced_namesake: bool,
     /// The server has deleted this ignore file, but it still covers local files.
     pub covers_files: bool,
 }
@@ -305,6 +304,14 @@ impl Node {
 }
 
 impl Item {
+    pub fn skip(&self) -> Option<Skip> {
+        self.decided.verdict().skip()
+    }
+
+    pub fn is_skipped(&self) -> bool {
+        self.skip().is_some()
+    }
+
     pub fn before(&self, side: Side) -> Option<Node> {
         self.base.as_ref().map(|base| base.nodes[side])
     }
@@ -316,7 +323,7 @@ impl Item {
 
     /// Whether only the local side has ever had this path, and it is not skipped.
     pub fn is_new_locally(&self) -> bool {
-        self.now.local.is_some() && self.now.remote.is_none() && self.base.is_none() && self.skip.is_none()
+        self.now.local.is_some() && self.now.remote.is_none() && self.base.is_none() && self.skip().is_none()
     }
 
     pub fn is_share(&self) -> bool {
@@ -340,7 +347,7 @@ impl Item {
 
     /// Whether the path is skipped but keeps its last synced state, so that it can resume without conflicts.
     pub fn keeps_base(&self) -> bool {
-        match self.skip {
+        match self.skip() {
             None | Some(Skip::Excluded) => false,
             Some(Skip::Unselected | Skip::LostShare) => self.now.local.is_some(),
             Some(Skip::Ignored | Skip::Withheld | Skip::Unreadable) => true,
@@ -363,7 +370,7 @@ impl Item {
 
     /// Whether it can be one end of a move on this side. The link to a lost share can still move.
     pub fn has_new_id(&self, side: Side) -> bool {
-        matches!(self.skip, None | Some(Skip::LostShare)) && !self.has_same_id(side)
+        matches!(self.skip(), None | Some(Skip::LostShare)) && !self.has_same_id(side)
     }
 
     pub fn has_same_id(&self, side: Side) -> bool {

@@ -3,7 +3,6 @@
 use super::{RelPath, STATE_DIR};
 use kfs_engines::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use kfs_engines::transfer::is_large;
-use kfs_engines::transfer::own_files;
 use std::time::Duration;
 
 pub use kfs_engines::job::mass_deletion::{FEW_FILES, is_many, is_mass_deletion};
@@ -35,10 +34,6 @@ const BUILD_DIRS: [&str; 16] = [
     ".pytest_cache",
 ];
 pub const BUILD_EXTENSIONS: [&str; 5] = ["o", "a", "so", "class", "pyc"];
-/// Why sockets, pipes and devices are skipped.
-pub const SPECIAL_FILE: &str = "it is not a file, directory or symlink";
-pub const BUILD_OUTPUT: &str =
-    "it is build output that was ignored before a checkout, and stays local without --allow-uploads";
 /// The prefixes and suffixes that editors and `patch` give backup files.
 const BACKUP_AFFIXES: [(&str, &str); 13] = [
     ("", "~"),
@@ -75,11 +70,6 @@ pub fn is_build_name(path: &RelPath) -> bool {
 
 pub fn has_extension(path: &RelPath, extensions: &[&str]) -> bool {
     path.as_path().extension().is_some_and(|own| extensions.iter().any(|it| own.eq_ignore_ascii_case(it)))
-}
-
-/// Whether a path that is skipped for this reason has content that the user expects on the server.
-pub fn omits_content(reason: &str) -> bool {
-    ![SPECIAL_FILE, BUILD_OUTPUT, own_files::REASON].contains(&reason)
 }
 
 /// The paths of which this one may be a backup or swap file.

@@ -96,11 +96,16 @@ impl World {
     fn scan(&self, folder: usize, unreadable: Option<&RelPath>) -> Items {
         let (local, remote, base) = (&self.trees[folder], &self.trees[REMOTE], &self.bases[folder]);
         let paths = local.keys().chain(remote.keys()).chain(base.keys()).flat_map(RelPath::ancestry);
+        let decided = |is_unreadable: bool| {
+            let mut decided = crate::model::Decided::default();
+            decided.note(|facts| facts.is_unreadable = is_unreadable);
+            decided
+        };
         let item = |path: &RelPath| Item {
             base: base.get(path).map(|nodes| Box::new(Base { nodes: *nodes, content: Content::default() })),
             now: Sides { local: local.get(path).copied(), remote: remote.get(path).copied() },
             is_edited: base.get(path).map(|base| base.local.stamp) != local.get(path).map(|node| node.stamp),
-            skip: (Some(path) == unreadable).then_some(Skip::Unreadable),
+            decided: decided(Some(path) == unreadable),
             frozen: self.frozen,
             reverts: self.reverts,
             ..Item::default()

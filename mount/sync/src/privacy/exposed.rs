@@ -38,7 +38,7 @@ impl Exposed {
     ) {
         let mut secrets = BTreeSet::from_iter(own.secrets().map(|path| RelPath::new(path.as_os_str().as_bytes())));
         // Logins that were moved, or that another machine keeps at another path.
-        let scanned = items.iter().filter(|(_, item)| item.skip.is_some() && item.now.remote.is_some());
+        let scanned = items.iter().filter(|(_, item)| item.skip().is_some() && item.now.remote.is_some());
         let others = self.0.keys().chain(scanned.map(|(path, _)| path));
         let others = others.filter(|path| is_saved_credential(path.as_path()) && !path.is_within_any(&secrets));
         let others = Vec::from_iter(others.take(MAX_COPIES).cloned());

@@ -20,7 +20,7 @@ impl Ignored {
             self.0.clear();
         }
         for (path, item) in items {
-            if item.skip == Some(Skip::Ignored) && item.now.local.is_some() {
+            if item.skip() == Some(Skip::Ignored) && item.now.local.is_some() {
                 self.0.entry(path.name().to_vec()).or_default().insert(path.parent());
             } else if let Some(dirs) = self.0.get_mut(path.name()) {
                 dirs.remove(&path.parent());

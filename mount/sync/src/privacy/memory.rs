@@ -179,7 +179,7 @@ impl Memory {
     pub fn drop_missing(&mut self, items: &Items) {
         let nodes = items.values().flat_map(|item| item.now.local.into_iter().chain(item.before(Side::Local)));
         let present = BTreeSet::from_iter(nodes.filter(Node::is_dir).map(|node| node.id).chain([FileId::NONE]));
-        let is_unlisted = |dir: RelPath| items.get(&dir).is_some_and(|item| item.skip.is_some() || item.is_pruned);
+        let is_unlisted = |dir: RelPath| items.get(&dir).is_some_and(|item| item.skip().is_some() || item.is_pruned);
         let may_exist = |id: &FileId, views: &[View]| {
             present.contains(id) || views.iter().flat_map(|view| view.path.ancestry()).any(is_unlisted)
         };

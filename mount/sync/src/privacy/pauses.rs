@@ -8,18 +8,16 @@ use crate::model::{Item, Items, Pause, RULE_FILES, RelPath, Side, Skip};
 use crate::state::{Snapshot, Update};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub const FOREIGN_RULE: &str = "it was synced until a .kfsignore rule from elsewhere excluded it; remove that rule and run kfs sync with --allow-uploads, or delete one of the copies";
-
 /// Updates the items, and returns the same changes for the state.
 pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot) -> Vec<Update> {
     await_links(items);
-    let resumed = items.iter().filter(|(_, item)| item.skip.is_none() && !awaits_link(item));
+    let resumed = items.iter().filter(|(_, item)| item.skip().is_none() && !awaits_link(item));
     let resumed = BTreeMap::from_iter(resumed.filter_map(|(path, item)| Some((path.clone(), item.pause?))));
     let mut updates = forget(items, missing(items, &resumed));
     let edited = items.iter().filter(|(_, item)| item.now.local.is_some() && !item.is_unchanged(Side::Local));
     let own_rules = BTreeSet::from_iter(edited.flat_map(|(path, _)| sources.governed_by(path)));
     for (path, item) in items.iter_mut().filter(|(_, item)| item.base.is_some()) {
-        let pause = item.skip.and_then(|skip| {
+        let pause = item.skip().and_then(|skip| {
             let earlier = item.pause.or_else(|| path.ancestry().find_map(|dir| resumed.get(&dir).copied()));
             match skip {
                 _ if matches!(earlier, Some(Pause::OwnRule | Pause::ForeignRule)) => earlier,
@@ -55,7 +53,7 @@ pub fn awaits_link(item: &Item) -> bool {
 fn await_links(items: &mut Items) {
     let unlinked = items.iter().filter(|(_, item)| {
         let Some(base) = item.base.as_ref().filter(|base| base.share().is_some()) else { return false };
-        (item.pause, item.skip, item.frozen, item.now.remote) == (Some(Pause::LostShare), None, None, None)
+        (item.pause, item.skip(), item.frozen, item.now.remote) == (Some(Pause::LostShare), None, None, None)
             && item.has_same_id(Side::Local)
             && items.values().all(|other| other.now.remote.is_none_or(|node| node.id != base.nodes.remote.id))
     });
@@ -102,7 +100,7 @@ fn missing(items: &Items, resumed: &BTreeMap<RelPath, Pause>) -> BTreeSet<RelPat
                 Pause::LostShare => path == top && is_gone(item, Side::Remote),
                 Pause::Unselected => false,
             };
-            if item.skip.is_none() && (spares_local || lacks(item, Side::Local)) {
+            if item.skip().is_none() && (spares_local || lacks(item, Side::Local)) {
                 trees.insert(path.clone());
             }
         }

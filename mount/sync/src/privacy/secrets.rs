@@ -1,8 +1,8 @@
 //! Follows which files are kfs's own while keys are rotated, and remembers the retired ones, which may still be valid.
 
 use crate::local::{Disk, disk, hash_blocks};
-use crate::model::{Hash, Item, Node, RelPath, Side, is_reserved};
-use kfs_engines::transfer::own_files::{self, Exclusions, OwnFiles};
+use crate::model::{Hash, Item, Node, RelPath};
+use kfs_engines::transfer::own_files::{self, OwnFiles};
 use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -73,13 +73,4 @@ pub fn is_issued_secret(disk: &Disk, path: &RelPath, node: Node) -> bool {
     node.kind == FileKind::File
         && (1..=MAX_HASHED_BYTES).contains(&node.size)
         && disk::open(&disk.join(path)).is_ok_and(own_files::has_secret_format)
-}
-
-/// Why an entry is skipped to protect kfs's own files. Reserved names are skipped without a report.
-pub fn own_file_reason(own: &Exclusions, path: &RelPath, item: &Item) -> Option<&'static str> {
-    if item.holds_own_files && item.has_two_kinds() && !item.is_unchanged(Side::Remote) {
-        return Some("kfs keeps its own files below it, but only one side is a directory; rename the remote one");
-    }
-    let exists = item.now.local.or(item.now.remote).is_some();
-    (exists && !is_reserved(path.name()) && own.has_path(path.as_path())).then_some(own_files::REASON)
 }

@@ -52,7 +52,7 @@ impl Sources {
 
     /// Marks the sources that the server has deleted, and without which local files could become public.
     pub fn mark_needed(&self, items: &mut Items, frozen: Option<Side>) {
-        let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
+        let ignored = items.iter().filter(|(_, item)| item.skip() == Some(Skip::Ignored) && item.now.local.is_some());
         let dirs = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
         for (path, item) in items.iter_mut().filter(|(_, item)| item.now.remote.is_none() && item.base.is_some()) {
             let is_source = item.now.local.is_some_and(|node| !node.is_dir() || path.is_git_marker());

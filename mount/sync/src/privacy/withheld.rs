@@ -8,7 +8,7 @@ use super::{Lookout, Memory, Secrets, Sighting, copies};
 use crate::local::Disk;
 use crate::local::git::is_build_output;
 use crate::model::{
-    BUILD_OUTPUT, Decision, FileId, Item, Items, Node, Reason, RelPath, Remedy, Scope, Selection, Side, Skip, is_pruned,
+    Cause, Doubt, FileId, Item, Items, Node, Question, RelPath, Scope, Selection, Side, Skip, is_pruned,
 };
 use crate::plan::{Action, Plan, Step};
 use crate::state::{Note, State, Stored};
@@ -17,19 +17,6 @@ use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// Why an entry is withheld.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cause {
-    #[default]
-    RuleEnded,
-    Unselected,
-    Unshared,
-    Copy,
-    Secret,
-    LostRecords,
-    Tracked,
-}
 
 /// The withheld entries: for each file name, the directories in which it is withheld.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
@@ -142,7 +129,6 @@ impl Withheld {
         found.extend(self.ignored.find_copies(&uploads, items, disk));
         found.extend(self.copies_of_withheld(&uploads, items, disk));
         found.retain(|path| !moved.contains(path));
-        found.iter().for_each(|path| self.set_cause(path, Cause::Copy));
         found
     }
 
@@ -178,7 +164,7 @@ impl Withheld {
     /// The files that are about to be uploaded for the first time without consent, with their sizes.
     fn new_files<'a>(&self, items: &'a Items, moved: &BTreeSet<&RelPath>) -> Vec<(&'a RelPath, u64)> {
         let uploads = items.iter().filter_map(|(path, item)| {
-            let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip.is_none())?;
+            let local = item.now.local.filter(|node| node.kind == FileKind::File && item.skip().is_none())?;
             let is_new = !item.is_unchanged(Side::Local)
                 && item.now.remote.is_none_or(|node| node.size == 0)
                 && !moved.contains(path);
@@ -193,8 +179,9 @@ impl Withheld {
             return Vec::new();
         }
         let recorded = self.names.iter().flat_map(|(name, dirs)| dirs.iter().map(|dir| dir.path.join(name.bytes())));
-        let scanned = items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)).map(|(path, _)| path.clone());
-        let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip != Some(Skip::Ignored)));
+        let scanned =
+            items.iter().filter(|(_, item)| item.skip() == Some(Skip::Withheld)).map(|(path, _)| path.clone());
+        let private = recorded.filter(|path| items.get(path).is_none_or(|item| item.skip() != Some(Skip::Ignored)));
         copies::find(disk, &private.chain(scanned).filter(|path| !is_build_output(disk, path)).collect(), uploads)
     }
 
@@ -219,7 +206,7 @@ impl Withheld {
     pub fn add_unselected(&mut self, plan: &Plan, items: &Items, only: &Selection) {
         for Action { path: to, step } in &plan.actions {
             let Step::Rename { side: Some(Side::Local), from } = step else { continue };
-            for (path, item) in from.below(items).filter(|(_, item)| item.skip == Some(Skip::Unselected)) {
+            for (path, item) in from.below(items).filter(|(_, item)| item.skip() == Some(Skip::Unselected)) {
                 if item.now.local.is_some_and(|node| only.includes(&path.moved(from, to), node.is_dir())) {
                     self.add(path, items);
                     self.set_cause(path, Cause::Unselected);
@@ -236,8 +223,13 @@ impl Withheld {
         if scope.is_everything() {
             self.memory.drop_missing(items);
         }
-        for (path, _) in items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)) {
+        for (path, item) in items.iter().filter(|(_, item)| item.skip() == Some(Skip::Withheld)) {
             self.add(path, items);
+            if let Some(Doubt::Private(cause)) = item.decided.verdict().question().map(Question::doubt)
+                && cause != Cause::default()
+            {
+                self.set_cause(path, cause);
+            }
         }
         self.save(state)
     }
@@ -264,7 +256,7 @@ impl Withheld {
     /// Follows renamed directories and drops obsolete records. A missing file keeps its record, as it may be mid-save.
     fn refresh(&mut self, scope: &Scope, items: &Items) {
         let by_id = BTreeMap::from_iter(items.keys().filter_map(|path| Some((Dir::at(path.clone(), items).id?, path))));
-        let skip = |path: &RelPath| items.get(path).and_then(|item| item.skip);
+        let skip = |path: &RelPath| items.get(path).and_then(Item::skip);
         let is_gone = |dir: &RelPath| {
             let is_listed = dir.is_root() || items.contains_key(dir);
             scope.is_everything()
@@ -274,7 +266,7 @@ impl Withheld {
         };
         // A rule matches it again, or a download is about to take its name.
         let is_safe = |path: &RelPath| {
-            items.get(path).is_some_and(|item| match item.skip {
+            items.get(path).is_some_and(|item| match item.skip() {
                 Some(skip) => skip == Skip::Ignored,
                 None => item.now.local.is_none() && item.now.remote.is_some() && item.base.is_none(),
             })
@@ -290,40 +282,6 @@ impl Withheld {
             dirs.extend(current.filter(|dir| !is_gone(&dir.path) && !is_safe(&dir.path.join(name.bytes()))));
             !dirs.is_empty()
         });
-    }
-}
-
-/// Why an entry is withheld. Old branches often lack the rule for build output, which needs no answer.
-pub fn withheld_reason(disk: &Disk, path: &RelPath, item: &Item, cause: Cause) -> Reason {
-    let is_harmless = cause == Cause::RuleEnded && item.now.remote.is_none() && is_build_output(disk, path);
-    if is_harmless { BUILD_OUTPUT.into() } else { cause.reason() }
-}
-
-impl Cause {
-    pub fn reason(self) -> Reason {
-        let (kind, why) = match self {
-            Cause::RuleEnded => (
-                "rule_ended",
-                "it was ignored until its ignore file was replaced or removed, or its directory was moved",
-            ),
-            Cause::Unselected => {
-                ("unselected", "it was outside --only until its directory was moved on another machine")
-            }
-            Cause::Unshared => ("unshared", "it comes from a private directory that had replaced this share"),
-            Cause::Copy => ("private_copy", "it looks like a copy of a file that is ignored or withheld"),
-            Cause::Secret => ("secret", "kfs has used it, or a copy of it, as its own key, password or state"),
-            Cause::Tracked => {
-                ("rule_ended", "it was ignored until git began to track its path, and this content is not staged")
-            }
-            Cause::LostRecords => {
-                ("lost_records", "only this machine has it, and sync has lost its records of private files")
-            }
-        };
-        let remedies = &[
-            ("keep it private", Remedy::Advice("add it to a .kfsignore")),
-            ("upload it", Remedy::Answer(Decision::Upload)),
-        ];
-        Reason { kind, why, remedies }
     }
 }
 

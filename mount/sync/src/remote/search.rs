@@ -21,7 +21,7 @@ struct Resolver<'a> {
 }
 
 pub async fn nodes(remote: &Namespaces, root: Option<Ino>, items: &Items, wanted: &Places) -> Result<Places> {
-    let shares = items.iter().filter(|(_, item)| item.is_share() && item.skip.is_none());
+    let shares = items.iter().filter(|(_, item)| item.is_share() && item.skip().is_none());
     let shares = shares.filter_map(|(path, item)| Some((item.now.remote?.ino(), path.clone())));
     let dirs = BTreeMap::from_iter(shares.chain(root.map(|root| (root, RelPath::default()))));
     let mut nodes =

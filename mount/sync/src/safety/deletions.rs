@@ -8,7 +8,7 @@ use super::{Deletion, Guard, Paths};
 use crate::events::Events;
 use crate::local::Disk;
 use crate::model::{
-    Decision, FEW_FILES, FINE_TICK_NANOS, Items, Reason, RelPath, Remedy, Scope, Skip, host, is_routine,
+    Decision, FEW_FILES, FINE_TICK_NANOS, Facts, Items, RelPath, Scope, Skip, Verdict, decide, host, is_routine,
 };
 use crate::plan::{Action, Plan, Step};
 use crate::remote::Namespaces;
@@ -19,26 +19,6 @@ use holds::Answers;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-const REMEDIES: &[(&str, Remedy)] =
-    &[("delete the files", Remedy::Answer(Decision::Allow)), ("get them back", Remedy::Answer(Decision::Undo))];
-const MASS: Reason =
-    Reason { kind: "mass_deletion", why: "many files, or a share's files, were deleted", remedies: REMEDIES };
-const LINK: Reason = Reason {
-    why: "it is another user's shared folder, so deleting it removes only your link to the files",
-    remedies: &[("remove the link", Remedy::Answer(Decision::Allow)), ("get it back", Remedy::Answer(Decision::Undo))],
-    ..MASS
-};
-const NAMESAKE: Reason = Reason {
-    kind: "may_have_moved",
-    why: "it is missing, and a new file of its name is in an ignored or unselected directory",
-    remedies: REMEDIES,
-};
-const CHECKOUT: Reason = Reason {
-    kind: "checkout_in_share",
-    why: "git may have removed it from a share whose members lack the repository",
-    remedies: REMEDIES,
-};
-
 pub struct Deletions {
     pub guard: Guard,
     checkouts: Checkouts,
@@ -47,7 +27,7 @@ pub struct Deletions {
     /// When the last full scan began, until the checkpoint has it.
     full_scan_nanos: Option<i64>,
     /// The files that are held for another reason than their number.
-    reasons: BTreeMap<RelPath, Reason>,
+    reasons: BTreeMap<RelPath, Verdict>,
     /// The user's answer to all held deletions. It applies until no deletion is pending.
     pub decision: Option<Decision>,
     allows_all: bool,
@@ -86,11 +66,12 @@ impl Deletions {
     }
 
     /// The held files that have a reason of their own, and the holds of the others.
-    pub fn questions(&self) -> impl Iterator<Item = (&RelPath, Reason)> {
+    pub fn questions(&self) -> impl Iterator<Item = (&RelPath, Verdict)> {
         let mut explained = BTreeMap::<RelPath, u64>::new();
         self.reasons.keys().for_each(|path| *explained.entry(holds::hold_of(path, &self.stored)).or_default() += 1);
         let masses = self.holds.iter().filter(move |(hold, files)| Some(*files) > explained.get(*hold));
-        self.reasons.iter().map(|(path, reason)| (path, *reason)).chain(masses.map(|(hold, _)| (hold, MASS)))
+        let mass = decide(&Facts { is_deleted: true, is_mass_deletion: true, ..Facts::default() });
+        self.reasons.iter().map(|(path, reason)| (path, *reason)).chain(masses.map(move |(hold, _)| (hold, mass)))
     }
 
     /// Takes the user's decision about one hold.
@@ -144,7 +125,7 @@ impl Deletions {
                 rescan(&action.path);
             }
         }
-        let unreadable = items.iter().filter(|(_, item)| item.skip == Some(Skip::Unreadable)).map(|(path, _)| path);
+        let unreadable = items.iter().filter(|(_, item)| item.skip() == Some(Skip::Unreadable)).map(|(path, _)| path);
         let undecided = BTreeSet::from_iter(unreadable.chain(&*deferred).cloned());
         // With `--allow-deletes` from the start, only the numbers tell whether sync would have asked.
         let files = found.values().filter(|kind| **kind == Deletion::File).count() as u64;
@@ -154,11 +135,15 @@ impl Deletions {
         let confirmed = Vec::from_iter(found.keys().filter(is_confirmed).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
         for (path, _) in found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some()) {
-            let reason = items[path].is_unlinked().then_some(LINK);
-            let reason = reason.or(items[path].has_unsynced_namesake.then_some(NAMESAKE));
-            if let Some(reason) = reason.or(self.checkouts.has_taken_from_share(path).then_some(CHECKOUT)) {
+            let verdict = decide(&Facts {
+                is_deleted: true,
+                is_unlinked_share: items[path].is_unlinked(),
+                is_taken_from_share: self.checkouts.has_taken_from_share(path),
+                ..items[path].decided.facts()
+            });
+            if verdict.question().is_some() {
                 self.guard.hold_file(path.clone());
-                self.reasons.insert(path.clone(), reason);
+                self.reasons.insert(path.clone(), verdict);
             }
         }
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());

@@ -46,7 +46,7 @@ impl Merge {
             Step::Copy(Side::Remote) => self == Merge::CopiedFolder && may_be_stale(&items[&action.path]),
             _ => false,
         };
-        let unreadable = items.iter().filter(|(_, item)| item.skip == Some(Skip::Unreadable)).map(|(path, _)| path);
+        let unreadable = items.iter().filter(|(_, item)| item.skip() == Some(Skip::Unreadable)).map(|(path, _)| path);
         actions.iter().filter(destroys).map(|action| &action.path).chain(unreadable).cloned().collect()
     }
 }

@@ -2,26 +2,14 @@
 
 use super::Scan;
 use crate::local::{Disk, stat};
-use crate::model::{Decision, FileId, Item, Items, Node, Reason, RelPath, Remedy, Side};
+use crate::model::{Cause, Decision, FileId, Item, Items, Node, RelPath, Side};
 use crate::plan::renames;
-use crate::privacy::{Cause, Withheld};
+use crate::privacy::Withheld;
 use crate::remote::Namespaces;
 use crate::state::{Snapshot, State, Update};
 use anyhow::Result;
 use proto::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
-
-const JOIN: (&str, Remedy) = ("make it the share's content", Remedy::Answer(Decision::Upload));
-const CURRENT_PATH: Reason = Reason {
-    kind: "share_path",
-    why: "a share has this path, but this is another directory",
-    remedies: &[("keep it private", Remedy::Advice("rename it")), JOIN],
-};
-const REPLACED: Reason = Reason {
-    kind: "share_replaced",
-    why: "another directory has replaced this share",
-    remedies: &[("get the share's files back and keep the new ones private", Remedy::Answer(Decision::Undo)), JOIN],
-};
 
 #[derive(Default)]
 pub struct Joins {
@@ -49,7 +37,7 @@ impl Joins {
     /// Leaves the directories that need an answer out of the scan.
     pub fn ask(&mut self, scan: &mut Scan, mut context: Context<'_>) -> Result<()> {
         let mut strangers = Vec::new();
-        for (path, item) in scan.items.iter().filter(|(_, item)| item.skip.is_none()) {
+        for (path, item) in scan.items.iter().filter(|(_, item)| item.skip().is_none()) {
             let Some(local) = item.now.local.filter(Node::is_dir) else { continue };
             match context.claimed_share(path, local, &scan.items)? {
                 Some(share) => strangers.push((path.clone(), local.id, share)),
@@ -71,8 +59,10 @@ impl Joins {
                 context.remote.links.adopt(share, id, &path);
                 self.accepted.insert(id);
             } else {
-                scan.leave_out(&path);
-                scan.skipped.insert(path, if was_share { REPLACED } else { CURRENT_PATH });
+                scan.leave_out(&path, |facts| {
+                    facts.takes_share_path = true;
+                    facts.was_share = was_share;
+                });
             }
         }
         Ok(())
@@ -122,5 +112,5 @@ impl Context<'_> {
 /// Whether the item is a local file that joining the share would upload.
 fn is_own_file(item: &Item) -> bool {
     let is_new = |local: Node| !local.is_dir() && !item.now.remote.is_some_and(|remote| local.looks_like(remote));
-    item.skip.is_none() && !item.is_unchanged(Side::Local) && item.now.local.is_some_and(is_new)
+    item.skip().is_none() && !item.is_unchanged(Side::Local) && item.now.local.is_some_and(is_new)
 }

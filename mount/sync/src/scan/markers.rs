@@ -39,7 +39,7 @@ pub fn delete_all(disk: &Disk) -> Result<()> {
 pub(super) fn create_in_projects(scan: &Scan, scope: &Scope, sources: &Sources, disk: &Disk) -> Vec<RelPath> {
     let mut created = Vec::new();
     for (dir, item) in &scan.items {
-        let is_synced = item.skip.is_none() && item.frozen != Some(Side::Remote) && !item.is_pruned;
+        let is_synced = item.skip().is_none() && item.frozen != Some(Side::Remote) && !item.is_pruned;
         let is_dir = item.now.local.is_some_and(|node| node.is_dir());
         if !is_dir || !is_synced || !sources.obeys_git(dir) || !scope.covers(dir) {
             continue;

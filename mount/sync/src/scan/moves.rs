@@ -119,7 +119,7 @@ impl Finder<'_> {
             if let Some((key, to)) = found.places.remove_entry(&old).or_else(saved) {
                 moves.push(Move { side: Side::Local, key, from, to });
             } else if found.namesakes.get(from.name()).into_iter().flatten().any(is_copy) {
-                items.entry(from).and_modify(|item| item.has_unsynced_namesake = true);
+                items.entry(from).and_modify(|item| item.decided.note(|facts| facts.has_unsynced_namesake = true));
             }
         }
         moves
@@ -208,7 +208,7 @@ impl Move {
 }
 
 fn coverage(Scan { items, raced, .. }: &Scan, path: &RelPath, shows_move: impl Fn(&Item) -> bool) -> Coverage {
-    match path.ancestry().find_map(|above| items.get(&above)?.skip) {
+    match path.ancestry().find_map(|above| items.get(&above)?.skip()) {
         _ if path.is_within_any(raced) => Coverage::Missed,
         Some(Skip::LostShare) if items.get(path).is_some_and(&shows_move) => Coverage::Scanned,
         Some(skip) => Coverage::Skipped(skip),

@@ -21,7 +21,7 @@ fn copy_of(item: &Item) -> Option<Node> {
     let has_moved = before.ino().namespace() != now.ino().namespace();
     // The check takes a download, which is worthwhile only to avoid a conflict.
     let may_be_restored = item.is_edited && !item.is_unchanged(Side::Remote) && before.mtime == now.mtime;
-    ((has_moved || may_be_restored) && may_be_equal && !now.is_dir() && item.skip.is_none()).then_some(now)
+    ((has_moved || may_be_restored) && may_be_equal && !now.is_dir() && item.skip().is_none()).then_some(now)
 }
 
 async fn check(

@@ -1,7 +1,7 @@
 //! Runs the scans of a folder, and keeps what they find between rounds.
 
 use super::joins::{self, Joins};
-use super::moves::unfinished::{self, Unfinished};
+use super::moves::unfinished::Unfinished;
 use super::moves::unsent::UnsentMoves;
 use super::moves::{Coverage, Finder, Move};
 use super::{Scan, Scanner, markers};
@@ -9,7 +9,7 @@ use crate::events::{Events, FeedEvents, Freshness, LocalWatcher, Retries};
 use crate::local::{Disk, stat};
 use crate::model::host::{Fault, has_fault};
 use crate::model::{
-    Decision, Direction, GIT_MARKER, Item, Items, Pause, Reason, RelPath, Remedy, Scope, Selection, Side, Skip,
+    Decision, Direction, Facts, GIT_MARKER, Item, Items, Pause, RelPath, Scope, Selection, Side, Skip, Verdict, decide,
     is_reserved, with_path,
 };
 use crate::plan::Plan;
@@ -32,14 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SCANS: usize = 5;
 /// Further skipped paths of one round appear only in the status.
 const MAX_NOTICES: usize = 20;
-const RENAME_WAITS: Reason = Reason {
-    kind: "rename_waits",
-    why: "another machine has renamed a selected path to one where you have unselected files",
-    remedies: &[
-        ("keep them private", Remedy::Advice("move them away")),
-        ("merge them", Remedy::Advice("add the new path to --only")),
-    ],
-};
 
 /// The result of a round's scans.
 pub struct Findings {
@@ -62,7 +54,7 @@ pub struct Survey {
     withheld: Withheld,
     joins: Joins,
     pub conflicts: BTreeSet<RelPath>,
-    pub skipped: BTreeMap<RelPath, Reason>,
+    pub skipped: BTreeMap<RelPath, Verdict>,
     /// For each paused tree, the files that it keeps in the base.
     paused: BTreeMap<RelPath, u64>,
     /// When the last full scan ended, and how long it took.
@@ -173,8 +165,8 @@ impl Survey {
                 let is_missed = ends.iter().any(|end| matches!(end, Coverage::Pruned | Coverage::Missed));
                 if !is_missed && would_publish(&pairing.choices.only, found, disk) {
                     // The old path stays, so that each scan finds the move and asks again.
-                    scan.leave_out(&found.from);
-                    scan.skipped.extend([(found.from.clone(), RENAME_WAITS), (found.to.clone(), RENAME_WAITS)]);
+                    scan.leave_out(&found.from, |facts| facts.would_select_private = true);
+                    scan.list(&found.to, decide(&Facts { would_select_private: true, ..Facts::default() }));
                 } else if is_missed || follow(&mut pairing.choices.only, found, ends) {
                     unscanned.extend([found.from.clone(), found.to.clone()]);
                 }
@@ -193,7 +185,11 @@ impl Survey {
                 let (is_copy, withheld) = (meta.merge == Some(Merge::CopiedFolder), &mut self.withheld);
                 self.joins.ask(&mut scan, joins::Context { disk, base, remote, withheld, state, is_copy })?;
                 let moved = BTreeSet::from_iter(moves.iter().map(|found| &found.to));
-                withheld.find_copies(scope, &scan.items, &moved, disk).into_iter().for_each(|path| scan.withhold(path));
+                for copy in withheld.find_copies(scope, &scan.items, &moved, disk) {
+                    if scan.items.contains_key(&copy) {
+                        scan.leave_out(&copy, |facts| facts.is_private_copy = true);
+                    }
+                }
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves);
             }
@@ -208,10 +204,15 @@ impl Survey {
         retries.scanned(scope);
         errors.iter().for_each(|(path, error)| retries.fail(path, error, Duration::ZERO));
         self.ignored.retain(|path| !scope.covers(path));
-        for (path, item) in items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.base.is_some()) {
+        for (path, item) in
+            items.iter_mut().filter(|(_, item)| item.skip() == Some(Skip::Ignored) && item.base.is_some())
+        {
             // Everyone who uses git expects its rules to change.
-            if item.pause == Some(Pause::ForeignRule) && item.both().is_some() && !self.sources.obeys_git(path) {
-                skipped.insert(path.clone(), pauses::FOREIGN_RULE.into());
+            let is_foreign =
+                item.pause == Some(Pause::ForeignRule) && item.both().is_some() && !self.sources.obeys_git(path);
+            item.decided.note(|facts| facts.is_rule_foreign = is_foreign);
+            if item.decided.verdict().is_listed() {
+                skipped.insert(path.clone(), item.decided.verdict());
             } else {
                 self.ignored.insert(path.clone());
             }
@@ -232,7 +233,7 @@ impl Survey {
         let kept = BTreeSet::from_iter(plan.kept.iter().cloned());
         self.ignored.extend(kept.iter().filter(|path| !kept.contains(&path.parent())).cloned());
         for path in self.unfinished.planned(scope, items, plan, moves) {
-            self.reporter.notice(format!("skipped {path}: {}", unfinished::REASON));
+            self.reporter.notice(format!("skipped {path}: {}", Unfinished::verdict()));
         }
     }
 

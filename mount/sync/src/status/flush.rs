@@ -4,7 +4,7 @@
 
 use super::{Ask, List, Monitor, Report, send};
 use crate::events::{Verdict, Waiters};
-use crate::model::{Direction, omits_content};
+use crate::model::Direction;
 use crate::safety::held_message;
 use anyhow::{Context, Result, anyhow, bail};
 use kfs_base::mutex::lock;
@@ -50,12 +50,9 @@ fn judge(report: &Report) -> Verdict {
     if report.held_deletions > 0 {
         return Err(held_message(report.held_deletions));
     }
-    let mut skipped = report.skipped.clone();
-    skipped.items.retain(|line| omits_content(&line.reason));
-    skipped.count -= report.skipped.items.len() - skipped.items.len() + report.unlisted_harmless;
     require_empty(&report.errors, "paths could not be synced")?;
     require_empty(&report.pending, "paths are still pending")?;
-    require_empty(&skipped, "paths are skipped or wait for your answer")?;
+    require_empty(&report.skipped, "paths are skipped or wait for your answer")?;
     // The differences of a send-only folder are remote changes.
     if report.direction != Direction::SendOnly || report.read_only {
         require_empty(&report.differences, "local changes stay in this one-way folder")?;
@@ -64,18 +61,23 @@ fn judge(report: &Report) -> Verdict {
 }
 
 fn require_empty(list: &List, problem: &str) -> Verdict {
-    if list.count == 0 {
+    let count = list.count - list.harmless;
+    if count == 0 {
         return Ok(());
     }
-    let example = list.items.first().map(|line| format!(", such as {}", line.path)).unwrap_or_default();
-    Err(format!("{problem} ({}{example}); `kfs status` with the folder's path lists them", list.count))
+    let example = list
+        .items
+        .iter()
+        .find(|line| !line.is_harmless)
+        .map(|line| format!(", such as {}", line.path))
+        .unwrap_or_default();
+    Err(format!("{problem} ({count}{example}); `kfs status` with the folder's path lists them"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::RelPath;
-    use crate::model::SPECIAL_FILE;
+    use crate::model::{Reason, RelPath};
 
     fn one(reason: &str) -> List {
         List::with_reasons([(&RelPath::new(b"file"), reason)].into_iter())
@@ -94,7 +96,8 @@ mod tests {
         ] {
             assert!(judge(&report).is_err(), "{}", report.text(true));
         }
-        assert_eq!(judge(&Report { skipped: one(SPECIAL_FILE), ..clean() }), Ok(()));
+        let special = [(&RelPath::new(b"fifo"), crate::model::Verdict::Skip(Reason::Special))];
+        assert_eq!(judge(&Report { skipped: List::of_verdicts(special.into_iter()), ..clean() }), Ok(()));
         assert_eq!(judge(&Report { differences: one(""), direction: Direction::SendOnly, ..clean() }), Ok(()));
     }
 }

@@ -1,7 +1,7 @@
 //! Says why some paths of a synced folder may differ from the server, and what the user can do.
 
 use super::{Line, List, Report};
-use crate::model::{RelPath, omits_content};
+use crate::model::RelPath;
 use crate::safety::{Deletion, Paths, held_message};
 use kfs_base::escape::{quoted, shown};
 use serde::{Deserialize, Serialize};
@@ -38,14 +38,14 @@ impl Lag {
             return Some(Lag::Held { files: files as u64 });
         }
         let find = |list: &List| {
-            let is_meant = |line: &&Line| omits_content(&line.reason) && paths.iter().any(|path| line.overlaps(path));
+            let is_meant = |line: &&Line| !line.is_harmless && paths.iter().any(|path| line.overlaps(path));
             list.items.iter().find(is_meant).cloned()
         };
         let omitted = [&report.skipped, &report.differences];
         // Ignored paths further down do not count, as for `kfs flush`.
         let ignored = report.ignored.items.iter().find(|line| paths.iter().any(|path| line.covers(path)));
         find(&report.errors)
-            .map(|Line { path, reason }| Lag::Failed { path, reason })
+            .map(|Line { path, reason, .. }| Lag::Failed { path, reason })
             .or_else(|| omitted.into_iter().find_map(find).map(|line| Lag::Omitted { path: line.path }))
             .or_else(|| ignored.map(|line| Lag::Omitted { path: line.path.clone() }))
             .or_else(|| omitted.into_iter().chain([&report.errors]).any(List::is_cut).then_some(Lag::Unknown))

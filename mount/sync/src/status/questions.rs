@@ -1,7 +1,7 @@
 //! Groups the paths that wait for the user into questions, each with its reason and its commands.
 
 use super::MAX_LISTED;
-use crate::model::{Reason, RelPath, Remedy, Sides, with_path};
+use crate::model::{self, RelPath, Remedy, Sides, Verdict, with_path};
 use kfs_base::escape::quoted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -30,11 +30,15 @@ struct Answer {
 }
 
 impl Question {
-    /// One for each reason that has remedies.
-    pub(crate) fn group<'a>(sides: Sides<&Path>, all: impl Iterator<Item = (&'a RelPath, Reason)>) -> Vec<Question> {
-        let mut groups = BTreeMap::<Reason, Vec<&RelPath>>::new();
-        all.filter(|(_, it)| !it.remedies.is_empty()).for_each(|(path, it)| groups.entry(it).or_default().push(path));
-        let question = |(reason, paths): (&Reason, &Vec<&RelPath>)| {
+    /// One for each reason that a verdict asks about.
+    pub(crate) fn group<'a>(sides: Sides<&Path>, all: impl Iterator<Item = (&'a RelPath, Verdict)>) -> Vec<Question> {
+        let mut groups = BTreeMap::<model::Question, Vec<&RelPath>>::new();
+        for (path, verdict) in all {
+            if let Verdict::Hold(question) = verdict {
+                groups.entry(question).or_default().push(path);
+            }
+        }
+        let question = |(reason, paths): (&model::Question, &Vec<&RelPath>)| {
             let common = RelPath::common_directory(paths.iter().copied());
             let mut others = groups.iter().filter(|(other, _)| *other != reason).flat_map(|(_, paths)| paths);
             // An answer for a directory would cover the other questions in it too.
@@ -44,7 +48,9 @@ impl Question {
             };
             Question::new(sides, *reason, paths, &holds)
         };
-        groups.iter().map(question).collect()
+        let mut questions = Vec::from_iter(groups.iter().map(question));
+        questions.sort_by(|one, other| one.kind.cmp(&other.kind));
+        questions
     }
 
     /// The paths and the reason, in one line.
@@ -61,7 +67,7 @@ impl Question {
         std::iter::once(format!("QUESTION: {}", self.summary())).chain(self.answers.iter().map(line))
     }
 
-    fn new(sides: Sides<&Path>, reason: Reason, paths: &[&RelPath], holds: &[&RelPath]) -> Question {
+    fn new(sides: Sides<&Path>, reason: model::Question, paths: &[&RelPath], holds: &[&RelPath]) -> Question {
         let named = &paths[..paths.len().min(MAX_NAMED)];
         let holds = String::from_iter(holds.iter().map(|path| with_path(" --hold PATH", path)));
         let (folder, remote) = (sides.local, |path: &RelPath| Path::new("/").join(sides.remote).join(path.as_path()));
@@ -75,11 +81,11 @@ impl Question {
             Answer { effect: (*effect).to_owned(), command, advice }
         };
         Question {
-            kind: reason.kind.to_owned(),
-            reason: reason.why.to_owned(),
+            kind: reason.kind().to_owned(),
+            reason: reason.why().to_owned(),
             count: paths.len(),
             paths: named.iter().map(ToString::to_string).collect(),
-            answers: reason.remedies.iter().map(answer).collect(),
+            answers: reason.remedies().iter().map(answer).collect(),
         }
     }
 }

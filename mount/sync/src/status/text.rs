@@ -1,7 +1,7 @@
 //! The text of a folder's status: one line if it is healthy, and otherwise what to do, followed by the problems.
 
 use super::{Line, List, Phase, Question, Report};
-use crate::model::{Direction, omits_content};
+use crate::model::Direction;
 use crate::safety::held_message;
 use indicatif::BinaryBytes;
 use kfs_base::escape::quoted;
@@ -38,9 +38,7 @@ impl Report {
     }
 
     fn omits_paths(&self) -> bool {
-        self.differences.count > 0
-            || self.skipped.count > self.skipped.items.len()
-            || self.skipped.items.iter().any(|line| omits_content(&line.reason))
+        self.differences.count > 0 || self.skipped.count > self.skipped.harmless
     }
 
     fn state_text(&self) -> String {
@@ -96,7 +94,7 @@ impl Report {
     }
 
     fn list_lines(&self, title: &str, list: &List) -> Vec<String> {
-        let line = |Line { path, reason }: &Line| {
+        let line = |Line { path, reason, .. }: &Line| {
             let is_shown = reason.is_empty() || self.questions.iter().any(|it| reason.starts_with(&it.reason));
             if is_shown { format!("  {path}") } else { format!("  {path}: {reason}") }
         };

@@ -33,7 +33,7 @@ impl Finder<'_> {
     pub(super) fn edited_moves(&self, items: &mut Items, known: &[Move]) -> Result<Vec<Move>> {
         let mut taken = BTreeSet::from_iter(known.iter().flat_map(|found| [found.from.clone(), found.to.clone()]));
         let new = items.iter().filter(|(path, item)| {
-            let is_free = item.before(Side::Local).is_none() && item.skip.is_none() && !taken.contains(*path);
+            let is_free = item.before(Side::Local).is_none() && item.skip().is_none() && !taken.contains(*path);
             is_free && item.now.local.is_some_and(is_file) && !is_conflict_copy(path) && !path.is_ignore_file()
         });
         let new = Vec::from_iter(new.map(|(path, _)| path));
@@ -57,7 +57,7 @@ impl Finder<'_> {
                 }
                 Some(_) => {}
                 // A guess must not overwrite a file that may have gone where it is not uploaded.
-                None => missing.extend((!items[&from].has_unsynced_namesake).then_some(from)),
+                None => missing.extend((!items[&from].decided.facts().has_unsynced_namesake).then_some(from)),
             }
         }
         missing.sort();

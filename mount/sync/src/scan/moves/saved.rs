@@ -39,7 +39,7 @@ fn missing_files(items: &Items) -> BTreeMap<Ino, RelPath> {
     let arrived = BTreeSet::from_iter(changed().filter_map(|(_, item)| Some(item.now.remote?.ino())));
     let missing = changed().filter_map(|(path, item)| {
         let before = item.before(Side::Remote).filter(|node| !node.is_dir() && !arrived.contains(&node.ino()))?;
-        let has_left = item.skip.is_none() && item.now.remote.is_none_or(|now| now.is_dir());
+        let has_left = item.skip().is_none() && item.now.remote.is_none_or(|now| now.is_dir());
         has_left.then(|| (before.ino(), path.clone()))
     });
     missing.collect()

@@ -4,18 +4,12 @@
 
 use super::Move;
 use crate::model::host::{Fault, has_fault};
-use crate::model::{Item, Items, Reason, RelPath, Remedy, Scope, Side};
+use crate::model::{Facts, Item, Items, RelPath, Scope, Side, Verdict, decide};
 use crate::plan::Plan;
 use crate::privacy::pauses;
 use crate::state::{Note, State, Stored, Update};
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
-
-pub const REASON: Reason = Reason {
-    kind: "moved_to_unsynced",
-    why: "it was moved to a path that is not uploaded, so the server keeps the old name",
-    remedies: &[("keep it synced", Remedy::Advice("move it back")), ("delete it there", Remedy::Command("kfs rm -r"))],
-};
 
 pub struct Unfinished {
     /// The source of each target.
@@ -101,8 +95,13 @@ impl Unfinished {
         self.sources.get(target)
     }
 
-    pub fn stuck(&self) -> impl Iterator<Item = &RelPath> {
-        self.stuck.iter()
+    pub fn stuck(&self) -> impl Iterator<Item = (&RelPath, Verdict)> {
+        self.stuck.iter().map(|path| (path, Unfinished::verdict()))
+    }
+
+    /// The verdict about a stuck source.
+    pub fn verdict() -> Verdict {
+        decide(&Facts { has_moved_to_unsynced: true, ..Facts::default() })
     }
 
     /// The sources that wait for an upload.
@@ -112,5 +111,5 @@ impl Unfinished {
 }
 
 fn is_stuck(items: &Items, target: &RelPath) -> bool {
-    items.get(target).is_none_or(|item| item.skip.is_some() || item.frozen == Some(Side::Remote))
+    items.get(target).is_none_or(|item| item.skip().is_some() || item.frozen == Some(Side::Remote))
 }
