@@ -40,7 +40,7 @@ pub(super) struct CompareArgs {
 }
 
 pub(super) fn run(args: &CompareArgs) -> Result<()> {
-    let location = Location::find(&args.access, from_ref(&args.remote), Intent::Read)?;
+    let location = Location::find(&args.access, from_ref(&args.remote), Intent::Read)?.previewing(true);
     let remote = &location.paths()[0].clone();
     let (config, is_dir) = (location.usable_config()?, args.local.is_dir());
     ensure!(

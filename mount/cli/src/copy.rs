@@ -30,7 +30,7 @@ pub(super) fn run(WithAt { args, view }: WithAt<CpArgs>) -> Result<()> {
     let paths = [sources, &[to.into()]].concat();
     ensure!(paths.iter().all(|path| !path.is_empty()), "a path is empty; name a file or directory");
     // An ambiguous source is refused too, because the target may publish it.
-    let mut location = Location::find(&args.access, &paths, Intent::Write)?;
+    let mut location = Location::find(&args.access, &paths, Intent::Write)?.previewing(args.flags.dry_run);
     if args.flags.mirrors_onto_target() {
         location = location.removing(sources.len()..paths.len());
     }

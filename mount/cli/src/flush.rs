@@ -3,7 +3,6 @@
 use crate::location::Origin;
 use anyhow::{Context, Result, anyhow, ensure};
 use kfs_base::escape::shown;
-use kfs_sync::status;
 use kfs_sys::control::{self, Connection, Hello};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -48,11 +47,7 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
             }
             mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))?;
         }
-        Target::Folder(dir) => {
-            if !status::flush::ask(&dir, deadline)? {
-                super::sync::flush(dir, deadline)?;
-            }
-        }
+        Target::Folder(dir) => super::sync::flush(dir, deadline)?,
     }
     Ok(())
 }

@@ -66,7 +66,10 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
         Command::Undelete(args) => restore::undelete(&args),
         Command::Diff(mut args) => {
             let location = Location::for_history(&args.access, from_ref(&args.path))?;
-            let sync = location.nearest_folder_sync();
+            let mut sync = location.nearest_folder_sync();
+            if args.to.is_none() {
+                sync = crate::sync::stopped::catch_up(sync, &location);
+            }
             connection::read(location, async |home, paths| {
                 args.path.clone_from(&paths[0]);
                 diff::run(home, &args, &sync).await

@@ -49,6 +49,8 @@ pub struct Location {
     removed: Range<usize>,
     /// The target is spelled like a source, so it may repeat a path in the home directory.
     mirrors_home: bool,
+    /// The command only shows what it would do, so it starts no sync.
+    is_preview: bool,
     /// Loaded once, because its file may be a pipe.
     config: OnceCell<Config>,
 }
@@ -122,6 +124,7 @@ impl Location {
             allows_past_mount: false,
             removed: 0..0,
             mirrors_home: false,
+            is_preview: false,
             config: OnceCell::new(),
         };
         if intent.is_change() { location.changing(intent) } else { Ok(location) }
@@ -149,6 +152,14 @@ impl Location {
 
     pub fn mirroring_home(self) -> Location {
         Location { mirrors_home: true, ..self }
+    }
+
+    pub fn previewing(self, is_preview: bool) -> Location {
+        Location { is_preview, ..self }
+    }
+
+    pub fn is_preview(&self) -> bool {
+        self.is_preview
     }
 
     /// Names the arguments at or below which the command may delete everything.

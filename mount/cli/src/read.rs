@@ -100,7 +100,10 @@ impl View {
         location: Location,
         work: impl AsyncFnOnce(&Tree, &[OsString]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let sync = location.folder_sync();
+        let mut sync = location.folder_sync();
+        if self.at.is_none() {
+            sync = crate::sync::stopped::catch_up(sync, &location);
+        }
         connection::read(location, async |home, paths| {
             if self.at.is_none() {
                 sync.before_reading(paths, &Terminal::default()).await?;
@@ -184,6 +187,7 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
 pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {
     let (sources, to) = args.split()?;
     let location = view.locate(&args.access, sources, args.flags.download_intent())?;
+    let location = location.previewing(args.flags.copy.dry_run);
     view.check_download(&location, &args.flags, to)?;
     let config = location.usable_config()?;
     view.read_content(location, async |tree, paths| {

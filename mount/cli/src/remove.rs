@@ -53,7 +53,7 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
         !filter.exclude.iter().any(|pattern| pattern.is_empty()),
         Usage("a pattern of --exclude is empty and would keep nothing; name what to keep, or omit the flag")
     );
-    let location = Location::find(&args.access, &args.paths, Intent::Change)?;
+    let location = Location::find(&args.access, &args.paths, Intent::Change)?.previewing(args.dry_run);
     let location = if filter.picks_files() { location } else { location.removing(0..args.paths.len()) };
     connection::change(location.tuned(Config::for_metadata_only)?, async |home, paths| {
         let terminal = &Terminal::new(!args.recursive);

@@ -4,12 +4,14 @@ mod mount;
 
 use crate::location::{Origin, is_inside};
 use anyhow::Context;
+use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
 use kfs_client::{set_aside, unheld_journals};
 use kfs_daemon::mounted::MountStatus;
 use kfs_daemon::program::{MOUNT_RETRY_INTERVAL, journal_dir};
 use kfs_sync::status::Report;
+use kfs_sync::status::path::PathState;
 use kfs_sys::control::waiting::{self, WaitingMount};
 use kfs_sys::control::{self, Connection};
 use serde::Deserialize;
@@ -34,7 +36,7 @@ pub(super) struct StatusArgs {
     /// Also show journals, caches, rates, shares, ignored paths and the programs that use a mount.
     #[arg(short, long)]
     verbose: bool,
-    /// A mount or a synced folder, or a path in one [default: the current one, or else all].
+    /// A mount or a synced folder, or a path in one; a file of a synced folder gets one line [default: the current one, or else all].
     dir: Option<PathBuf>,
 }
 
@@ -47,9 +49,10 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         let dir = std::path::absolute(dir)?;
         waiting.retain(|waits| waits.mountpoint == dir);
     }
+    let given = args.dir.clone();
     // Keep a path that is in no mount or synced folder: it may have a detached mount, or be a synced folder's copy.
     if let Some(dir) = args.dir.as_mut().filter(|_| waiting.is_empty())
-        && let Ok(Some(origin)) = Origin::containing(dir)
+        && let Some(origin) = Origin::containing(dir).ok().flatten().or_else(|| folder_above(dir))
     {
         origin.dir().clone_into(dir);
     }
@@ -57,7 +60,8 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         Some(_) if !waiting.is_empty() => Vec::new(),
         Some(dir) => match control::connect_for(dir) {
             Err(error) if !matches!(error, control::ControlError::Mute(_)) => {
-                return print_folder(&kfs_sync::status::read(dir)?.ok_or(error)?, &args);
+                let report = kfs_sync::status::read(dir)?.ok_or(error)?;
+                return print_path(dir, given.as_deref().unwrap_or(dir), report, &args);
             }
             connection => vec![connection?],
         },
@@ -112,6 +116,29 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         }
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// The synced folder of a path that is missing, or is a symlink that leads out of it.
+fn folder_above(path: &Path) -> Option<Origin> {
+    path.file_name()?;
+    let path = std::path::absolute(path).ok()?;
+    let origin = path.ancestors().skip(1).find_map(|above| Origin::containing(above).ok())??;
+    matches!(origin, Origin::Folder { .. }).then_some(origin)
+}
+
+/// A directory that sync does not leave out gets the status of its folder.
+fn print_path(dir: &Path, given: &Path, mut report: Report, args: &StatusArgs) -> anyhow::Result<()> {
+    let inner = super::sync::path_in(dir, given)?;
+    if inner.as_os_str().is_empty() || given == Path::new(".") {
+        return print_folder(&report, args);
+    }
+    report.path = super::sync::stopped::path_status(dir, &inner, &report)?;
+    let is_dir = dir.join(&inner).symlink_metadata().is_ok_and(|meta| meta.is_dir());
+    match &report.path {
+        None => anyhow::bail!("cannot find {} in the folder {}", shown(&inner), shown(dir)),
+        Some(status) if !args.json && (!is_dir || status.state == PathState::Ignored) => Ok(outln!("{status}")?),
+        Some(_) => print_folder(&report, args),
+    }
 }
 
 fn print_folder(report: &Report, args: &StatusArgs) -> anyhow::Result<()> {

@@ -2,7 +2,9 @@
 
 mod desktop;
 pub(super) mod folders;
+pub(super) mod stopped;
 mod turn;
+mod waits;
 
 use super::terminal::Terminal;
 use crate::location::{Intent, Location, as_url};
@@ -11,6 +13,7 @@ use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
 use kfs_engines::transfer::flow::Rate;
 use kfs_sync::status::commands::Answer;
+use kfs_sync::status::outcome::{Goal, judge};
 use kfs_sync::status::{self, Monitor};
 use kfs_sync::{
     Decision, Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare,
@@ -21,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use turn::Turn;
+use waits::Waits;
 
 /// How long a flush may outlast its timeout to end its session.
 const LOGOUT_TIME: Duration = Duration::from_secs(2);
@@ -36,7 +40,7 @@ pub(super) struct SyncArgs {
     /// Confirm that --init pairs a synced folder with another remote directory.
     #[arg(short, long, requires = "init")]
     yes: bool,
-    /// Exit when both sides agree.
+    /// Exit when both sides agree, or with 1 if an error or a question remains.
     #[arg(long)]
     once: bool,
     /// Print what would be done, and change nothing.
@@ -86,6 +90,12 @@ struct ChoiceArgs {
     /// End --send-only or --receive-only.
     #[arg(long, group = "direction")]
     two_way: bool,
+    /// Keep on the server what is deleted in DIR, and do not download it again. DIR remembers it.
+    #[arg(long)]
+    no_delete: bool,
+    /// End --no-delete. What was deleted in DIR meanwhile comes back.
+    #[arg(long, conflicts_with = "no_delete")]
+    pass_deletes: bool,
     /// Obey .gitignore files too, on every machine. It creates .kfsignore-git in DIR and in each project. DIR remembers it.
     #[arg(long)]
     gitignore: bool,
@@ -108,6 +118,7 @@ impl ChoiceArgs {
             (self.two_way, Direction::TwoWay),
         ];
         pairing.choices.direction = given(flags).next().unwrap_or(pairing.choices.direction);
+        pairing.choices.no_delete = (pairing.choices.no_delete || self.no_delete) && !self.pass_deletes;
         pairing.gitignore = (pairing.gitignore || self.gitignore) && !self.no_gitignore;
         pairing.bwlimit = self.bwlimit.unwrap_or(pairing.bwlimit);
         Ok(())
@@ -115,29 +126,34 @@ impl ChoiceArgs {
 }
 
 pub(super) fn run(args: &SyncArgs) -> Result<()> {
-    sync(args, None)
+    sync(args, Goal::Complete, None)
 }
 
 /// `kfs sync DIR --init REMOTE --once`.
 pub(super) fn pair(dir: PathBuf, remote: OsString, yes: bool) -> Result<()> {
-    sync(&SyncArgs { dir, init: Some(remote), yes, once: true, ..SyncArgs::default() }, None)
+    sync(&SyncArgs { dir, init: Some(remote), yes, once: true, ..SyncArgs::default() }, Goal::NothingStuck, None)
 }
 
-/// `kfs sync DIR --once`.
+/// `kfs sync DIR --once`, except that a withheld file is no failure.
 pub(super) fn once(dir: PathBuf) -> Result<()> {
-    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, None)
+    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Goal::NothingStuck, None)
 }
 
-/// `kfs flush` for a folder whose sync is not running.
+/// `kfs flush` for a folder. If its sync is not running, this syncs it.
 pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
-    let _turn = Turn::wait(&dir, Some(deadline))?;
-    if status::flush::ask(&dir, deadline)? {
+    let mut waits = Waits::default();
+    if status::flush::ask(&dir, deadline, |report| waits.tell(report))? {
         return Ok(());
     }
-    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Some(deadline))
+    let _turn = Turn::wait(&dir, Some(deadline))?;
+    if status::flush::ask(&dir, deadline, |report| waits.tell(report))? {
+        return Ok(());
+    }
+    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Goal::Flushed, Some(deadline))
 }
 
-fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
+/// `goal` is what `--once` has to reach.
+fn sync(args: &SyncArgs, goal: Goal, flush_deadline: Option<Instant>) -> Result<()> {
     let decision = given([(args.allow_deletes, Decision::Allow), (args.undo_deletes, Decision::Undo)]).next();
     let requests = given([
         (args.allow_deletes && args.hold.is_empty(), Request::AllowDeletes),
@@ -222,6 +238,8 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
             host.offer(&login);
             monitor.set_host(host);
             tokio::spawn(desktop::announce_questions(args.notify.clone(), dir.clone(), monitor.clone()));
+        } else {
+            tokio::spawn(waits::tell_regularly(dir.clone(), monitor.clone()));
         }
         let mut syncer = None;
         let work = async {
@@ -249,7 +267,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         let result = tokio::select! {
             result = work => result,
             _ = signals.next() => interrupted(options),
-            error = expire(flush_deadline) => Err(error),
+            error = expire(flush_deadline) => Err(waits::explain(error, &dir, &monitor)),
         };
         if let Some(syncer) = syncer.filter(|_| !args.dry_run) {
             syncer.stop(result.as_ref().err()).await;
@@ -262,8 +280,8 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     });
     runtime.shutdown_background();
     result?;
-    if flush_deadline.is_some() {
-        status::flush::verdict(&monitor).map_err(|why| anyhow!(why))?;
+    if args.once && !args.dry_run {
+        judge(&monitor, goal).map_err(|why| anyhow!(why))?;
     }
     Ok(())
 }
@@ -283,6 +301,19 @@ pub(super) fn resolve(dir: &Path) -> Result<PathBuf> {
     let dir = std::path::absolute(dir)?;
     let real = |above: &Path| Some(above.canonicalize().ok()?.iter().chain(dir.strip_prefix(above).ok()?).collect());
     Ok(dir.ancestors().find_map(real).unwrap_or_else(|| dir.clone()))
+}
+
+/// Makes a path in the folder relative to it. A final symlink counts as a file of the folder.
+pub(super) fn path_in(dir: &Path, path: &Path) -> Result<PathBuf> {
+    let dir = resolve(dir)?;
+    let path = std::path::absolute(path)?;
+    let mut real = resolve(&path)?;
+    if let Some((parent, name)) = path.parent().zip(path.file_name())
+        && resolve(parent)?.starts_with(&dir)
+    {
+        real = resolve(parent)?.join(name);
+    }
+    Ok(real.strip_prefix(&dir).unwrap_or(Path::new("")).to_owned())
 }
 
 fn interrupted(options: &Options) -> Result<()> {

@@ -110,6 +110,7 @@ pub(super) fn locate_upload(access: &Access, flags: &Flags, sources: &[OsString]
         true => Location::resolve(access, &[to.into()], Intent::Create)?.mirroring_home(),
         false => Location::resolve(access, &[to.into()], Intent::Write)?,
     };
+    let location = location.previewing(flags.copy.dry_run);
     let location = if flags.copy.mirrors_onto_target() { location.removing(0..1) } else { location };
     if let Some((to, remote)) = location.translated().next() {
         sources.iter().try_for_each(|source| flags.refuse_same_file(source.as_ref(), to, remote))?;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kfs_base::mutex::lock;
 use kfs_client::{CallError, Client};
 use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
+use kfs_sys::socket::Channel;
 use proto::NamespaceId;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
 use std::collections::BTreeSet;
@@ -41,6 +42,8 @@ pub struct Queue {
     pub flushes: Waiters,
     /// Another command, such as `kfs snapshot create`, has begun to wait.
     pub has_new_waiter: bool,
+    /// The `kfs status` commands that wait for the scan of a path.
+    pub askers: Vec<(Channel, RelPath)>,
     pub feed: FeedEvents,
     quiet_at: Option<Instant>,
 }

@@ -10,5 +10,5 @@ pub mod trash;
 mod walk;
 
 pub use disk::{Disk, Staged, hash_blocks, is_mountpoint, is_open_for_writing, stat};
-pub use rules::{OuterRules, Patterns, RuleFile, RuleKind, Rules, Syntax};
+pub use rules::{OuterRules, Patterns, RuleFile, RuleKind, RuleLine, Rules, Syntax};
 pub use walk::Walk;

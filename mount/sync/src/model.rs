@@ -2,6 +2,7 @@
 
 pub mod checksum;
 mod choices;
+mod entries;
 mod errors;
 mod facts;
 pub mod host;
@@ -14,5 +15,6 @@ mod sketch;
 mod verdict;
 
 pub use {
-    choices::*, errors::*, facts::*, node::*, path::*, policy::*, questions::*, reasons::*, sketch::*, verdict::*,
+    choices::*, entries::*, errors::*, facts::*, node::*, path::*, policy::*, questions::*, reasons::*, sketch::*,
+    verdict::*,
 };

@@ -8,7 +8,7 @@ pub mod renames;
 #[cfg(test)]
 mod tests;
 
-use crate::model::{Base, Item, Items, Node, RelPath, Side, Sides, Skip, Stamp};
+use crate::model::{self, Base, Facts, Item, Items, Node, RelPath, Side, Sides, Skip, Stamp, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
@@ -21,6 +21,8 @@ pub struct Plan {
     pub differences: Vec<RelPath>,
     /// The paths that one side has deleted, and that the other keeps for the sake of ignored files.
     pub kept: Vec<RelPath>,
+    /// The highest local deletions that `--no-delete` does not pass on.
+    pub freed: Vec<RelPath>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +80,7 @@ pub fn plan(items: &Items) -> Plan {
         .collect();
     let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
     let (mut blocked, mut differences, mut kept) = (BTreeSet::new(), Vec::new(), Vec::new());
+    let mut freed = BTreeSet::new();
     let unlinked = items.iter().filter(|(path, item)| item.is_unlinked() && !path.is_within_any(&deferred));
     let unlinked = BTreeSet::from_iter(unlinked.map(|(path, _)| path.clone()));
     let is_behind_link = |path: &RelPath| path.is_within_any(&unlinked) && !unlinked.contains(path);
@@ -87,6 +90,14 @@ pub fn plan(items: &Items) -> Plan {
         let (two_way, fate) = match decide(item, below) {
             _ if is_deferred => (None, Fate::Undecided),
             (Some(Step::Delete(Side::Remote)), fate) if item.is_elsewhere => (None, fate.max(Fate::Undecided)),
+            (Some(Step::Delete(Side::Remote)), fate) if keeps_remote(item) => {
+                if item.now.local.is_some() && !item.decided.facts().is_linked_back {
+                    (Some(Step::MoveAside), fate)
+                } else {
+                    freed.insert(path.clone());
+                    (None, fate)
+                }
+            }
             (Some(Step::Delete(Side::Local)), Fate::Gone) if item.covers_files => (None, Fate::Kept),
             decided => decided,
         };
@@ -115,12 +126,21 @@ pub fn plan(items: &Items) -> Plan {
     actions.retain(|action| !creates(&action.step) || !action.path.is_within_any(&blocked));
     actions.reverse();
     actions.sort_by_cached_key(Action::stage);
-    Plan { actions, deferred, differences, kept }
+    let freed = freed.iter().filter(|path| !freed.contains(&path.parent())).cloned().collect();
+    Plan { actions, deferred, differences, kept, freed }
+}
+
+fn keeps_remote(item: &Item) -> bool {
+    matches!(model::decide(&Facts { is_deleted: true, ..item.decided.facts() }), Verdict::Skip(_))
 }
 
 fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
     if let Some(skip) = item.skip() {
-        let fate = if matches!(skip, Skip::Ignored | Skip::Withheld) { Fate::Kept } else { Fate::Stays };
+        let fate = match skip {
+            Skip::Ignored | Skip::Withheld => Fate::Kept,
+            Skip::Freed => Fate::Gone,
+            Skip::Unselected | Skip::Excluded | Skip::Unreadable | Skip::LostShare => Fate::Stays,
+        };
         return ((!item.keeps_base() && item.base.is_some()).then_some(Step::Forget), fate);
     }
     let (side, node) = match (item.now.local, item.now.remote) {
@@ -150,6 +170,10 @@ fn reconcile(item: &Item, now: Sides<Node>, below: Fate) -> Option<Step> {
     let is_touched = |side: Side| before.is_some_and(|before| before[side].mtime != now[side].mtime);
     match Side::BOTH.map(|side| now[side].is_dir() || item.is_unchanged(side)) {
         [true, true] => {}
+        // The other machines would get the link instead of the file, which amounts to its deletion.
+        [false, true] if item.decided.facts().is_linked_back && item.frozen != Some(Side::Remote) => {
+            return Some(Step::Delete(Side::Remote));
+        }
         [false, true] => return Some(Step::Copy(Side::Remote)),
         [true, false] => return Some(Step::Copy(Side::Local)),
         _ => return Some(Step::Compare),

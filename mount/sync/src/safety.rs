@@ -7,6 +7,7 @@ mod differences;
 mod filling;
 mod guard;
 mod merge;
+mod replacements;
 mod repositories;
 
 pub use {deletions::*, dependencies::*, differences::*, filling::*, guard::*, merge::*, repositories::*};

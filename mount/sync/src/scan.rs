@@ -3,6 +3,8 @@
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
 mod examine;
+mod freed;
+pub mod inspect;
 pub mod joins;
 pub mod markers;
 pub mod moves;
@@ -73,6 +75,7 @@ pub struct Scan {
     invalid_rules: BTreeSet<RelPath>,
 }
 
+#[derive(Default)]
 struct Dir {
     path: RelPath,
     /// The device and id of the local directory, if there is one.
@@ -123,6 +126,21 @@ struct Entry {
 type Entries = BTreeMap<RelPath, Entry>;
 
 impl Entry {
+    /// `device` is that of the entry's directory.
+    fn set_local(&mut self, disk: &Disk, path: &RelPath, meta: &fs::Metadata, device: u64) {
+        let own = &disk.own_files;
+        own.observe(path.as_path(), meta);
+        self.is_own_file = own.has_file(meta) || own.has_copy(meta, || disk.join(path));
+        // Unmounting it would look like deleting its files.
+        self.is_mountpoint = meta.is_dir() && (meta.dev() != device || is_mountpoint(&disk.join(path)));
+        self.item.now.local = Some(Node::local(meta));
+    }
+
+    fn assume_unchanged_remote(&mut self) {
+        self.item.now.remote = self.item.before(Side::Remote);
+        self.remote_mode = self.item.now.remote.map_or(0, |node| node.mode);
+    }
+
     fn set_remote(&mut self, attr: &Attr) {
         (self.item.now.remote, self.remote_mode) = (Some(Node::remote(attr)), attr.mode);
     }
@@ -382,11 +400,10 @@ impl Scanner<'_> {
                 entries.entry(path).or_default().item.base = Some(base);
             }
         }
-        for (path, entry) in &mut entries {
-            let Some(before) = entry.item.before(Side::Remote) else { continue };
+        for (path, entry) in entries.iter_mut().filter(|(_, entry)| entry.item.base.is_some()) {
             entry.item.pause = self.base.pause(path)?;
             if dir.is_fresh {
-                (entry.item.now.remote, entry.remote_mode) = (Some(before), before.mode);
+                entry.assume_unchanged_remote();
             }
         }
         Ok(entries)
@@ -435,17 +452,7 @@ impl Scanner<'_> {
         let mut add = |path: RelPath, meta: io::Result<fs::Metadata>| match meta {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => entries.entry(path).or_default().error = Some(error),
-            Ok(meta) => {
-                let is_foreign = meta.is_dir() && (meta.dev() != device || is_mountpoint(&self.disk.join(&path)));
-                let own = &self.disk.own_files;
-                own.observe(path.as_path(), &meta);
-                let is_own = own.has_file(&meta) || own.has_copy(&meta, || self.disk.join(&path));
-                let entry = entries.entry(path).or_default();
-                entry.item.now.local = Some(Node::local(&meta));
-                entry.is_own_file = is_own;
-                // Unmounting it would look like deleting its files.
-                entry.is_mountpoint = is_foreign;
-            }
+            Ok(meta) => entries.entry(path.clone()).or_default().set_local(self.disk, &path, &meta, device),
         };
         if let Some(only) = &dir.only {
             only.iter().for_each(|path| add(path.clone(), fs::symlink_metadata(self.disk.join(path))));
@@ -467,8 +474,9 @@ impl Scanner<'_> {
     fn add(&mut self, parent: &Dir, path: RelPath, entry: Entry) -> Option<Dir> {
         let (is_read_only, direction) = (parent.is_read_only || entry.is_read_only, self.pairing.choices.direction);
         let direction = if is_read_only && direction == Direction::TwoWay { Direction::ReceiveOnly } else { direction };
-        let item = Item { frozen: direction.frozen(), ..self.examiner(parent, &path).examine(entry) };
+        let mut item = Item { frozen: direction.frozen(), ..self.examiner(parent, &path).examine(entry) };
         self.found.list(&path, item.decided.verdict());
+        self.remember_entries(&path, &mut item);
         let conflict_side = item.frozen.map_or(Side::Local, Side::other);
         if item.skip().is_none() && item.now[conflict_side].is_some() && is_conflict_copy(&path) {
             self.found.conflicts.push(path.clone());
@@ -506,6 +514,18 @@ impl Scanner<'_> {
             self.found.corrections.push(Update::Set(path, base));
         }
         dir
+    }
+
+    fn remember_entries(&mut self, path: &RelPath, item: &mut Item) {
+        if !item.is_skipped()
+            && item.is_unchanged(Side::Local)
+            && let Some(base) = &mut item.base
+            && base.content.entries.is_none()
+            && let Some(entries) = git::lists::read(self.disk, path, &base.content)
+        {
+            base.content.entries = Some(entries);
+            self.found.corrections.push(Update::Set(path.clone(), base.clone()));
+        }
     }
 
     /// Adds what an earlier version or a crash has left out of an unchanged file's base. Returns whether it has.

@@ -5,8 +5,10 @@
 mod checker;
 mod consent;
 mod damaged;
+mod deletions;
 mod deltas;
 mod device;
+mod explanations;
 mod files;
 mod generator;
 mod given;
@@ -16,6 +18,7 @@ mod inotify;
 mod kernel;
 mod laptop;
 mod model;
+mod needless;
 mod offline_shares;
 mod projects;
 mod remote;
@@ -38,7 +41,7 @@ use std::ops::Range;
 use world::{Outcome, run};
 
 const DEFAULT_SEEDS: u64 = 60;
-const REGRESSION_SEEDS: [u64; 4] = [340, 817, 901, 1557];
+const REGRESSION_SEEDS: [u64; 5] = [340, 517, 817, 901, 1557];
 const SEARCHED_SEEDS: u64 = 400;
 /// The failures of each rule that are shrunk and shown.
 const DEFAULT_SHOWN: u64 = 2;

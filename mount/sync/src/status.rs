@@ -6,6 +6,8 @@ pub mod flush;
 pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
+pub mod outcome;
+pub mod path;
 mod questions;
 mod text;
 
@@ -13,7 +15,7 @@ pub use questions::Question;
 
 use crate::events::{Events, Request};
 use crate::local::disk::is_in_mount;
-use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, Verdict, with_path};
+use crate::model::{Direction, NOTHING_TO_REVERT, RelPath, STATE_DIR, STATUS_FILE, Topic, Verdict, with_path};
 use crate::privacy::Lookout;
 use crate::state::Pairing;
 use anyhow::{Context, Result, ensure};
@@ -28,6 +30,8 @@ use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_sys::control::RELEASE;
 use kfs_sys::socket::{Channel, Server};
+use outcome::Goal;
+use path::PathStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -55,6 +59,8 @@ enum Ask {
     Flush,
     /// → `Option<Lag>`.
     Wait(BTreeSet<RelPath>),
+    /// → `Option<PathStatus>`, after the next round.
+    Explain(RelPath),
     /// → `null`.
     Answer(Answer),
     /// → `null`, and then a loan. Sync hangs up on another release.
@@ -88,6 +94,7 @@ pub struct Report {
     /// The error that keeps the whole folder from syncing.
     pub problem: Option<String>,
     direction: Direction,
+    no_delete: bool,
     pub only: Vec<String>,
     bwlimit: Rate,
     /// The folder is or contains a share that the user cannot change.
@@ -98,11 +105,21 @@ pub struct Report {
     pub polled_at: Option<String>,
     /// Paths that were synced before a rule excluded them, unless they are `skipped`.
     pub ignored: List,
+    /// The local deletions that `--no-delete` has not passed on.
+    pub freed: List,
+    /// The shares that a sync of `/` does not include.
+    pub other_shares: List,
     /// Secrets of kfs that the server has, and how to revoke each.
     pub exposed: List,
     kafka: serde_json::Value,
     /// `None` unless sync runs and has connected.
     speed: Option<Speed>,
+    /// The path in the folder that `kfs status` was given.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<PathStatus>,
+    /// The pending paths that have a reason. They stay during a round.
+    #[serde(skip)]
+    pub(super) waiting: List,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +151,11 @@ struct Line {
     reason: String,
     #[serde(default, skip_serializing_if = "is_default")]
     is_harmless: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    question: Option<Topic>,
+    /// A local program that has the file open for writing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    program: Option<String>,
 }
 
 /// The state that a syncer shares with its socket.
@@ -164,7 +186,10 @@ pub fn read(dir: &Path) -> Result<Option<Report>> {
                 .with_pairing(&dir, &pairing)
         }
         report => {
-            report.with_context(|| format!("the sync of {} does not respond; continue or restart it", shown(&dir)))?
+            let mute = || format!("the sync of {} does not respond; continue or restart it", shown(&dir));
+            let mut report = report.with_context(mute)?;
+            report.name_writers(&dir);
+            report
         }
     }))
 }
@@ -225,6 +250,7 @@ fn answer(channel: Channel, monitor: &Monitor) -> io::Result<()> {
         }
         Ask::Flush => flush::enqueue(channel, monitor),
         Ask::Wait(paths) => commands::enqueue(channel, paths, monitor),
+        Ask::Explain(path) => path::enqueue(channel, path, monitor),
         Ask::Answer(answer) => {
             answer.enqueue(monitor);
             channel.send(&())?;
@@ -249,7 +275,10 @@ pub(super) fn is_saved(dir: &Path) -> bool {
 fn saved(dir: &Path) -> Report {
     let file = dir.join(STATE_DIR).join(STATUS_FILE);
     match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Report>(&bytes)?)) {
-        Ok(report) => report,
+        Ok(mut report) => {
+            report.questions.iter_mut().for_each(Question::add_topic);
+            report
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => Report::default(),
         Err(_) => {
             let problem = format!("{} is unreadable, so the last result is unknown; run kfs sync", shown(&file));
@@ -267,6 +296,10 @@ fn send(dir: &Path, ask: &Ask) -> io::Result<Channel> {
     stream.set_write_timeout(Some(TIMEOUT))?;
     let channel = Channel::new(stream);
     channel.send(ask).map(|()| channel)
+}
+
+fn writer_of(file: &Path) -> Option<String> {
+    kfs_sys::users_of::writer_of(file).map(|writer| format!("{}, pid {}", shown(&writer.program), writer.pid))
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -330,7 +363,7 @@ impl Monitor {
             fs::write(dir.join(STATE_DIR).join(STATUS_FILE), serde_json::to_vec(&self.report()).unwrap_or_default());
     }
 
-    pub(super) fn report(&self) -> Report {
+    pub fn report(&self) -> Report {
         let live = lock(&self.live);
         let mut report = Report { kafka: kfs_client::kafka::status(), ..live.report.clone() };
         report.speed = live.client.as_ref().map(|client| client.health().speed());
@@ -342,7 +375,10 @@ impl Monitor {
         if is_offline || report.state != Phase::Syncing {
             report.pending.add(self.events.queue().scope.paths().map(|path| (path, "")));
         }
-        let is_stuck = report.problem.is_some() || report.errors.count > 0 || !report.questions.is_empty();
+        for line in std::mem::take(&mut report.waiting.items).into_iter().rev() {
+            report.pending.put_first(line);
+        }
+        let is_stuck = report.problem.is_some() || report.reaches(Goal::Complete).is_err();
         report.state = match report.state {
             _ if is_offline => Phase::Offline,
             Phase::Synced if is_stuck => Phase::Incomplete,
@@ -372,7 +408,9 @@ impl List {
         for (path, verdict) in verdicts {
             let is_harmless = !verdict.omits_content();
             if list.items.len() < MAX_LISTED {
-                list.items.push(Line { path: path.to_string(), reason: with_path(verdict, path), is_harmless });
+                let reason = with_path(verdict, path);
+                let question = verdict.question().map(|question| question.topic());
+                list.items.push(Line { path: path.to_string(), reason, is_harmless, question, program: None });
             }
             list.count += 1;
             list.harmless += usize::from(is_harmless);
@@ -384,6 +422,15 @@ impl List {
         let mut list = List::default();
         list.add(lines);
         list
+    }
+
+    fn put_first(&mut self, line: Line) {
+        match self.items.iter().position(|other| other.path == line.path) {
+            Some(position) => _ = self.items.remove(position),
+            None => self.count = self.count.max(self.items.len() + 1),
+        }
+        self.items.insert(0, line);
+        self.items.truncate(MAX_LISTED);
     }
 
     fn add<'a>(&mut self, mut lines: impl Iterator<Item = (&'a RelPath, impl Display)>) {
@@ -401,9 +448,17 @@ impl List {
 }
 
 impl Report {
+    /// Finds the program that keeps the first path waiting. That reads all of /proc, so only commands do it.
+    pub fn name_writers(&mut self, dir: &Path) {
+        if let Some(line) = self.pending.items.first_mut().filter(|line| !line.reason.is_empty()) {
+            line.program = writer_of(&dir.join(&line.path));
+        }
+    }
+
     fn with_pairing(self, dir: &Path, Pairing { remote, choices, bwlimit, .. }: &Pairing) -> Report {
         let (direction, only) = (choices.direction, choices.only.paths().iter().map(RelPath::to_string).collect());
-        Report { folder: shown(dir), remote: shown(remote), direction, only, bwlimit: *bwlimit, ..self }
+        let no_delete = choices.no_delete;
+        Report { folder: shown(dir), remote: shown(remote), direction, no_delete, only, bwlimit: *bwlimit, ..self }
     }
 }
 

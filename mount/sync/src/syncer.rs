@@ -12,7 +12,7 @@ use crate::apply::transfers::Transfers;
 use crate::apply::unclosed::Overwrites;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::{Disk, conflict};
-use crate::model::{Decision, Direction, Fatal, Items, RelPath, Scope, Selection, Sides};
+use crate::model::{Decision, Direction, Fatal, Items, Pause, RelPath, Scope, Selection, Sides};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
 use crate::remote::{Namespaces, own_suspension};
@@ -22,12 +22,14 @@ use crate::scan::survey::{Findings, Survey};
 use crate::scan::{markers, relocated};
 use crate::state::{Merge, Pairing, State, Update};
 use crate::status::growing::Growing;
-use crate::status::{List, Monitor, Phase, Question, flush};
+use crate::status::outcome::{Goal, judge};
+use crate::status::{List, Monitor, Phase, Question};
 use crate::{Options, RootShared};
 use anyhow::{Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::CallError;
 use kfs_engines::remote::Remote;
+use kfs_sys::socket::Channel;
 use resume::Resume;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -65,6 +67,8 @@ pub struct Syncer<'a> {
     overwrites: Overwrites,
     merge: Option<Merge>,
     flushes: Waiters,
+    /// The `kfs status` commands that wait for this round.
+    askers: Vec<(Channel, RelPath)>,
     growing: Growing,
 }
 
@@ -101,10 +105,12 @@ impl<'a> Syncer<'a> {
             overwrites: Overwrites::default(),
             merge,
             flushes: Waiters::default(),
+            askers: Vec::new(),
             growing: Growing::default(),
         })
     }
 
+    /// With `--once`, the monitor then has the result for [`judge`].
     pub async fn run(&mut self) -> Result<()> {
         if !self.args.once {
             self.monitor.reporter.notice(format!(
@@ -140,7 +146,7 @@ impl<'a> Syncer<'a> {
                 let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
                 let pending = List::of(self.pending(&[]).filter(|path| !self.growing.has_caught_up(path)));
                 self.monitor.update(|report| report.pending = pending);
-                self.flushes.answer(&durable.and_then(|()| flush::verdict(&self.monitor)));
+                self.flushes.answer(&durable.and_then(|()| judge(&self.monitor, Goal::Flushed)));
                 self.publish();
             }
             if self.is_settled() && self.retries.paths().next().is_none() {
@@ -155,16 +161,12 @@ impl<'a> Syncer<'a> {
             self.monitor.events.wait(due.into_iter().fold(self.survey.rescan_due(), Instant::min)).await;
         }
         self.make_durable().await?;
-        let (held, differences) = (self.deletions.guard.held_files(), self.differences.paths().count());
+        let differences = self.differences.paths().count();
         if differences > 0 && self.pairing.choices.direction != Direction::TwoWay {
             self.monitor.reporter.notice(format!(
                 "differences in this one-way folder: {differences}; `kfs status` with its path lists them"
             ));
         }
-        ensure!(held == 0, held_message(held));
-        let failed = self.retries.reported().count();
-        let paths = if failed == 1 { "path was" } else { "paths were" };
-        ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
         let is_complete = self.pending(&[]).next().is_none() && self.survey.skipped.is_empty();
         if let Some(resume) = resume.filter(|_| is_complete && !self.remote.has_unfollowed_link) {
             let hidden = self.survey.freshness.hidden().chain(&self.survey.ignored).chain(self.differences.paths());
@@ -348,13 +350,14 @@ impl<'a> Syncer<'a> {
 
     fn next_scope(&mut self) -> Scope {
         self.monitor.update(|report| report.state = Phase::Scanning);
-        let Queue { mut scope, requests, flushes, has_new_waiter, feed, .. } =
+        let Queue { mut scope, requests, flushes, has_new_waiter, askers, feed, .. } =
             std::mem::take(&mut *self.monitor.events.queue());
         let is_awaited = !self.flushes.is_empty() || self.monitor.commands.has_waiters();
         if !is_awaited || !flushes.is_empty() || has_new_waiter {
             self.growing = Growing::default();
         }
         self.flushes.add(flushes);
+        self.askers = askers;
         for request in requests {
             match request {
                 Request::AllowDeletes => self.deletions.decision = Some(Decision::Allow),
@@ -399,6 +402,10 @@ impl<'a> Syncer<'a> {
             Some(merge) => merge.plan(&mut items, &self.deletions.guard, &mut corrections),
             None => plan(&items),
         };
+        for path in &plan.freed {
+            corrections.push(Update::Pause(path.clone(), Some(Pause::Freed)));
+            self.monitor.events.rescan(path.clone());
+        }
         self.survey.planned(scope, &items, &plan, moves);
         self.differences.planned(scope, &items, &plan);
         if pairing.choices.direction == Direction::TwoWay {
@@ -506,6 +513,8 @@ impl<'a> Syncer<'a> {
             (report.held_deletions, report.warning) = (held, warning);
             report.holds = List::of_holds(self.deletions.holds());
             report.pending = List::of(self.pending(&background));
+            report.waiting = List::with_reasons(self.retries.waiting());
+            report.other_shares = List::of(self.remote.other_shares().iter());
             report.differences = List::of(self.differences.paths());
             report.read_only = self.remote.all().any(|namespace| namespace.is_read_only);
             report.errors = List::with_reasons(self.retries.reported());
@@ -514,6 +523,7 @@ impl<'a> Syncer<'a> {
             report.polled_at =
                 survey.warning().and(jiff::Timestamp::try_from(survey.scanned_at()).ok()).map(|at| format!("{at:.0}"));
             report.conflicts = List::of(survey.conflicts.iter());
+            report.freed = List::of(survey.freed.iter());
             report.ignored = List::of(survey.ignored.iter());
             let skipped =
                 || survey.skipped.iter().map(|(path, reason)| (path, *reason)).chain(survey.unfinished.stuck());

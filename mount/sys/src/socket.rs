@@ -95,6 +95,12 @@ impl Channel {
         recv(&self.stream, &mut [0u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT).err() != Some(Errno::AGAIN)
     }
 
+    /// Waits until [`Channel::has_input`], and returns whether that came in time.
+    pub fn await_input(&self, timeout: Duration) -> bool {
+        let peeked = self.read(&mut [0; 1], RecvFlags::PEEK, Some(Instant::now() + timeout));
+        !peeked.is_err_and(|error| matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock))
+    }
+
     /// Runs `work` on `runtime`, and calls `tick` meanwhile. Cancels it if the peer stops waiting.
     pub fn wait_for<T: Send + 'static>(
         &self,

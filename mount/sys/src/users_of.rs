@@ -1,4 +1,4 @@
-//! Finds the processes that keep a mount busy.
+//! Finds the processes that keep a mount or a file busy.
 //!
 //! * The scan reads only /proc, so it works on a mount that hangs.
 //! * Paths in /proc belong to each process's mount namespace, whose mountinfo says where the device is mounted. A
@@ -59,6 +59,35 @@ impl std::fmt::Display for User {
 pub fn users_of(mount: &MountIdentity) -> Vec<User> {
     let deadline = Instant::now() + SCAN_TIMEOUT;
     let mut mountpoints = Mountpoints { mount, by_namespace: HashMap::new() };
+    let mut users = Vec::new();
+    for pid in other_pids() {
+        if users.len() == USERS_MAX || Instant::now() > deadline {
+            break;
+        }
+        let proc = PathBuf::from(format!("/proc/{pid}"));
+        if let Some(how) = mountpoints.use_by(&proc) {
+            users.push(User { pid, program: program_of(&proc), how });
+        }
+    }
+    users
+}
+
+/// Another process that has the file open for writing. The path is absolute and has no symlink.
+pub fn writer_of(file: &Path) -> Option<User> {
+    let deadline = Instant::now() + SCAN_TIMEOUT;
+    other_pids().into_iter().take_while(|_| Instant::now() < deadline).find_map(|pid| {
+        let proc = PathBuf::from(format!("/proc/{pid}"));
+        let mut open = std::fs::read_dir(proc.join("fd")).ok()?.flatten();
+        // The mode of a descriptor's link shows how it was opened.
+        let writes = |fd: std::fs::DirEntry| {
+            fd.path().read_link().is_ok_and(|target| target == file)
+                && fd.metadata().is_ok_and(|link| !link.permissions().readonly())
+        };
+        open.any(writes).then(|| User { pid, program: program_of(&proc), how: Use::OpenFile })
+    })
+}
+
+fn other_pids() -> Vec<u32> {
     let mut pids: Vec<u32> = std::fs::read_dir("/proc")
         .into_iter()
         .flatten()
@@ -67,18 +96,12 @@ pub fn users_of(mount: &MountIdentity) -> Vec<User> {
         .filter(|pid| *pid != std::process::id())
         .collect();
     pids.sort_unstable();
-    let mut users = Vec::new();
-    for pid in pids {
-        if users.len() == USERS_MAX || Instant::now() > deadline {
-            break;
-        }
-        let proc = PathBuf::from(format!("/proc/{pid}"));
-        if let Some(how) = mountpoints.use_by(&proc) {
-            let name = std::fs::read(proc.join("comm")).unwrap_or_default();
-            users.push(User { pid, program: String::from_utf8_lossy(&name).trim_end().to_owned(), how });
-        }
-    }
-    users
+    pids
+}
+
+fn program_of(proc: &Path) -> String {
+    let name = std::fs::read(proc.join("comm")).unwrap_or_default();
+    String::from_utf8_lossy(&name).trim_end().to_owned()
 }
 
 struct Mountpoints<'a> {

@@ -22,7 +22,7 @@ fn history_commands_wait_for_sync_or_say_that_it_is_behind() {
     user.sh("mkdir -p a/d; echo one >a/file; touch a/d/{1..12}");
     user.pair(&["a"]);
     user.in_folder(
-        "kfs snapshot create one; says 'not running' kfs diff file --at one
+        "kfs snapshot create one; echo two >file; says '^+two' kfs diff file --at one
          says '^restored .* on the server$' kfs restore file --at one",
     );
     let _syncer = user.keep_syncing("a");
@@ -57,15 +57,60 @@ fn a_flush_fails_while_a_file_is_half_overwritten() {
     user.pair(&["a"]);
     let mut file = fs::File::create(user.home.join("a/file")).unwrap();
     file.write_all(b"half").unwrap();
-    user.fails("flush a --timeout 3s", "timed out");
+    let awaited = "waiting for file: a program is overwriting it (";
+    user.fails("flush a --timeout 5s", awaited);
     let _syncer = user.start("sync a");
     eventually("the wait", || user.status("a")["pending"]["items"][0]["path"] == "file");
-    user.fails("flush a --timeout 3s", "timed out");
+    user.fails("flush a --timeout 3s", &format!("timed out while {awaited}"));
+    let writer = format!(", pid {})\n", std::process::id());
+    for (path, start) in [("a", awaited), ("a/file", "file is waiting: a program is overwriting it (")] {
+        let status = user.output(&format!("status {path}"));
+        assert!(status.contains(start) && status.ends_with(&writer), "{status}");
+    }
     assert_eq!(user.output("cat /s/file"), "old\n");
     file.write_all(b" and rest").unwrap();
     drop(file);
     user.output("flush a");
     assert_eq!(user.output("cat /s/file"), "half and rest");
+    assert_eq!(user.output("status a/file"), "file is synced\n");
+    assert_eq!(user.status("a/file")["path"]["state"], "synced");
+}
+
+#[test]
+fn a_command_syncs_a_stopped_folder_only_for_unsent_changes_of_its_paths() {
+    let user = User::add(shared(), "agree-stopped");
+    user.sh("mkdir a; echo old | tee a/{file,same}");
+    user.pair(&["a"]);
+    user.sh("echo new >a/file");
+    user.in_folder(r#"test "$(kfs cat same 2>&1)" = old; says 'not running' kfs cp file copy --dry-run"#);
+    assert_eq!(user.output("cat /s/file"), "old\n");
+    user.in_folder(r#"said=$(kfs cp file copy 2>&1); test -z "$said""#);
+    assert_eq!(user.output("cat /s/copy"), "new\n");
+}
+
+#[test]
+fn once_fails_like_a_flush_while_a_file_is_withheld() {
+    let user = User::add(shared(), "agree-withheld");
+    user.sh("mkdir a; echo key >a/.kfsignore; touch a/key");
+    user.pair(&["a"]);
+    assert_eq!(user.output("status a/key"), "key is ignored: an ignore rule excludes it (.kfsignore:1:key)\n");
+    user.sh("rm a/.kfsignore");
+    user.fails("sync a --once", "sync waits for your answer: key");
+    user.fails("flush a", "sync waits for your answer: key");
+    assert_eq!(user.status("a")["questions"][0]["question"], "publish");
+    user.in_folder("kfs snapshot create without-key; kfs sync . --once --allow-uploads");
+}
+
+#[test]
+fn a_folder_remembers_no_delete_until_it_passes_deletes_again() {
+    let user = User::add(shared(), "agree-no-delete");
+    user.sh("mkdir a; touch a/{1,2}");
+    user.output("sync a --once --init /s --no-delete");
+    user.sh("rm a/*");
+    user.in_folder("kfs flush .; says 'no-delete keeps it' kfs status 1; test ! -e 1");
+    assert_eq!(user.output("ls /s"), "1\n2\n");
+    user.in_folder("kfs sync . --once --pass-deletes; rm 1; kfs flush .");
+    assert_eq!(user.output("ls /s"), "2\n");
 }
 
 #[test]

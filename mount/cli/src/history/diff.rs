@@ -29,7 +29,7 @@ pub struct DiffArgs {
     at: Option<Moment>,
     /// The version to compare with [default: the current one].
     #[arg(long, value_name = "WHEN", requires = "at")]
-    to: Option<Moment>,
+    pub to: Option<Moment>,
     /// Print one JSON object per changed name.
     #[arg(long)]
     json: bool,

@@ -20,12 +20,14 @@ pub struct FolderSync {
     dir: PathBuf,
     /// `None` outside a synced folder.
     remote_root: Option<PathBuf>,
+    /// Sync is stopped, but has nothing to send for the command's paths.
+    has_sent_all: bool,
 }
 
 impl FolderSync {
     pub(super) fn of(origin: Option<&Origin>) -> FolderSync {
         let Some(Origin::Folder { dir, pairing }) = origin else { return FolderSync::default() };
-        FolderSync { dir: dir.clone(), remote_root: Some(from_root(&pairing.remote)) }
+        FolderSync { dir: dir.clone(), remote_root: Some(from_root(&pairing.remote)), has_sent_all: false }
     }
 
     pub fn is_in_folder(&self) -> bool {
@@ -35,6 +37,10 @@ impl FolderSync {
     /// The folder, if no sync is running there.
     pub fn stopped_folder(&self) -> Option<PathBuf> {
         (self.is_in_folder() && !kfs_sync::status::is_running(&self.dir)).then(|| self.dir.clone())
+    }
+
+    pub fn having_sent_all(self, has_sent_all: bool) -> FolderSync {
+        FolderSync { has_sent_all, ..self }
     }
 
     /// Like [`Self::before_reading`], but fails unless the server lacks only what sync leaves out on purpose.
@@ -88,6 +94,9 @@ impl FolderSync {
         if paths.is_empty() {
             return Ok(None);
         }
+        if self.has_sent_all {
+            return Ok(Lag::of_last_run(&dir, &paths));
+        }
         let mut waiting = tokio::task::spawn_blocking(move || commands::wait(&dir, &paths, TIMEOUT));
         if let Ok(lag) = tokio::time::timeout(NOTICE_AFTER, &mut waiting).await {
             return Ok(lag?);
@@ -97,7 +106,7 @@ impl FolderSync {
     }
 
     /// Makes remote paths relative to the folder. An ancestor of the folder becomes the empty path: the whole folder.
-    fn local(&self, paths: &[OsString]) -> Vec<PathBuf> {
+    pub fn local(&self, paths: &[OsString]) -> Vec<PathBuf> {
         let local = |path: PathBuf| {
             let root = self.remote_root.as_ref()?;
             path.strip_prefix(root).ok().map(PathBuf::from).or_else(|| root.starts_with(&path).then(PathBuf::new))

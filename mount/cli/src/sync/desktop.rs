@@ -50,7 +50,7 @@ fn notifications(report: &Report, dir: &Path) -> Vec<Notification> {
     let questions = report.questions.iter().map(|question| Notification {
         kind: question.kind.clone(),
         title: format!("kfs sync has a question about {}", shown(dir)),
-        body: format!("About {}\nTo answer, see: {status}", question.summary()),
+        body: format!("About {}\n{} To answer, see: {status}", question.summary(), question.question),
     });
     let lack_of_space = report.is_out_of_space.then(|| Notification {
         kind: "out_of_space".to_owned(),

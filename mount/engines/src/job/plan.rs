@@ -241,9 +241,9 @@ impl Loss {
         let remaining = sources().filter(|step| step.replaced().is_some()).count() as u64;
         let new = sources().count() as u64 - remaining;
         let total = files + remaining;
-        let is_wrong_source = remaining == 0 && files > 0 && 2 * new <= files;
-        // A new file makes up for a deleted one, so that renames and builds with new names need no consent.
-        Loss { files, total, needs_consent: is_wrong_source || is_mass_deletion(files.saturating_sub(new), total) }
+        // The source may be a disk that is not mounted.
+        let has_empty_source = files > 0 && remaining + new == 0;
+        Loss { files, total, needs_consent: has_empty_source || is_mass_deletion(files, new, total) }
     }
 }
 

@@ -3,7 +3,7 @@
 //! That holds if the two agreed at the last scan, and the feed has named nothing inside since sync was last idle. The
 //! feed may be behind, but it reports the rename after every change under the old name, and that causes another scan.
 
-use crate::model::{Item, Items, RelPath, Scope, Side, is_pruned};
+use crate::model::{Item, Items, RelPath, Scope, Side, Skip, is_pruned};
 use proto::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,7 +136,8 @@ impl Changed {
 }
 
 fn has_changed_locally(item: &Item) -> bool {
-    (item.skip().is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)
+    let is_watched = item.skip().is_none_or(|skip| skip != Skip::Freed && item.base.is_some());
+    is_watched && item.now.local != item.before(Side::Local)
 }
 
 #[cfg(test)]

@@ -39,6 +39,8 @@ struct Failure {
     due: Instant,
     /// The error text, once the failure is reported to the user.
     message: Option<String>,
+    /// What the path waits for, if that ends by itself.
+    awaits: Option<String>,
 }
 
 impl Retries {
@@ -79,7 +81,9 @@ impl Retries {
 
     /// Keeps a tree pending, and scans it again at `due`.
     pub fn defer(&mut self, tree: &RelPath, due: Instant) {
-        self.failures.entry(tree.clone()).or_insert(Failure { attempts: 0, lacks_space: false, due, message: None });
+        let awaits = Some("it is a new directory that still grows".to_owned());
+        let failure = Failure { attempts: 0, lacks_space: false, due, message: None, awaits };
+        self.failures.entry(tree.clone()).or_insert(failure);
     }
 
     /// The attempt outlasts the round, so the earlier ones still count when it fails.
@@ -94,7 +98,9 @@ impl Retries {
         }
         let earlier = self.retried.remove(path);
         let (least, pause) = if is_race(error) { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
-        let most = if matches!(error.downcast_ref(), Some(Busy::Overwriting)) { POLL_ATTEMPTS } else { u32::MAX };
+        let is_overwritten = matches!(error.downcast_ref(), Some(Busy::Overwriting));
+        let awaits = is_overwritten.then(|| Busy::Overwriting.to_string());
+        let most = if is_overwritten { POLL_ATTEMPTS } else { u32::MAX };
         let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least).min(most);
         let lacks_space = matches!(refusal(error), Some(Refusal::QuotaExceeded | Refusal::NoSpace));
         let message = (attempts >= SILENT_ATTEMPTS).then(|| explain(error));
@@ -107,7 +113,7 @@ impl Retries {
         }
         self.failures.insert(
             path.clone(),
-            Failure { attempts, lacks_space, due: Instant::now() + delay(attempts).max(pause), message },
+            Failure { attempts, lacks_space, due: Instant::now() + delay(attempts).max(pause), message, awaits },
         );
     }
 
@@ -122,6 +128,11 @@ impl Retries {
 
     pub fn unreported(&self) -> impl Iterator<Item = &RelPath> {
         self.failures.iter().filter(|(_, failure)| failure.message.is_none()).map(|(path, _)| path)
+    }
+
+    /// The paths that wait for another program, with the reason.
+    pub fn waiting(&self) -> impl Iterator<Item = (&RelPath, &str)> {
+        self.failures.iter().filter_map(|(path, failure)| Some((path, failure.awaits.as_deref()?)))
     }
 
     /// The paths that a remote deletion may make room for.

@@ -2,6 +2,7 @@
 
 mod index;
 mod kind;
+pub mod lists;
 pub mod reflog;
 mod repository;
 

@@ -2,10 +2,12 @@
 
 mod outer;
 mod pattern;
+mod source;
 #[cfg(test)]
 mod tests;
 
 pub use outer::OuterRules;
+pub use source::RuleLine;
 
 use super::Disk;
 use super::git::{self, Repository};
@@ -169,8 +171,12 @@ impl Rules {
             RuleKind::Gitignore => !outer.contains(index),
             RuleKind::Exclude => innermost.is_some_and(|(innermost, _)| innermost == *index),
         };
-        let case = innermost.map_or(Case::Sensitive, |(_, file)| file.case);
+        let case = self.git_case();
         inner_first().filter(applies).find_map(|it| decide(it, case))
+    }
+
+    fn git_case(&self) -> Case {
+        self.files.iter().rfind(|file| file.kind == RuleKind::Exclude).map_or(Case::Sensitive, |file| file.case)
     }
 
     fn has_git_files(&self) -> bool {

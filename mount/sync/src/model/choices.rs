@@ -15,6 +15,9 @@ pub const NOTHING_TO_REVERT: &str = "--revert needs a one-way folder; add --rece
 pub struct Choices {
     pub only: Selection,
     pub direction: Direction,
+    /// `--no-delete`: the server keeps what is deleted locally.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_delete: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -27,6 +27,11 @@ pub struct Facts {
     /// It is a `.git`, or the configuration in one.
     pub has_git_config: bool,
 
+    /// It is gone locally, and `--no-delete` keeps the remote one.
+    pub keeps_remote: bool,
+    /// An earlier round has noted that, and the server still has it.
+    pub was_freed: bool,
+
     /// Why an earlier scan has withheld it, or has seen it lose its rule.
     pub withheld: Option<Cause>,
     /// It looks like build output whose rule a checkout has ended, and the server lacks it.
@@ -67,6 +72,8 @@ pub struct Facts {
     pub is_deleted: bool,
     /// It is the missing local directory of another user's share.
     pub is_unlinked_share: bool,
+    /// A symlink has taken its place or its directory's, and leads to the missing files, where sync does not look.
+    pub is_linked_back: bool,
     /// A new file has the missing local file's name, in a part of the folder that is not synced.
     pub has_unsynced_namesake: bool,
     /// Git may have removed it from a share that does not contain the repository.

@@ -1,6 +1,6 @@
 //! What sync knows about one path: its state on each side, and its base.
 
-use super::{Decided, RelPath, Sketch, host};
+use super::{Decided, EntrySet, RelPath, Sketch, host};
 use kfs_engines::job::mtime_of;
 use kfs_engines::transfer::attributes::remote_mode;
 use proto::message::{Attr, Expected, FileKind};
@@ -77,6 +77,9 @@ pub struct Content {
     pub blocks: Vec<Hash>,
     /// Identifies the remote extents of a file that is large enough for deltas; sorted.
     pub extents: Vec<Hash>,
+    /// Those of a list that git keeps. A scan adds them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entries: Option<EntrySet>,
     /// Stored after the encoded base, where earlier versions do not look. A scan adds a missing one.
     #[serde(skip)]
     pub sketch: Sketch,
@@ -107,6 +110,8 @@ pub enum Skip {
     Unreadable,
     /// The user cannot enter its share.
     LostShare,
+    /// It was deleted locally, and `--no-delete` keeps it on the server.
+    Freed,
 }
 
 /// Why a tree that has a base is not synced for now.
@@ -117,6 +122,7 @@ pub enum Pause {
     ForeignRule,
     Unselected,
     LostShare,
+    Freed,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -350,7 +356,7 @@ impl Item {
         match self.skip() {
             None | Some(Skip::Excluded) => false,
             Some(Skip::Unselected | Skip::LostShare) => self.now.local.is_some(),
-            Some(Skip::Ignored | Skip::Withheld | Skip::Unreadable) => true,
+            Some(Skip::Ignored | Skip::Withheld | Skip::Unreadable | Skip::Freed) => true,
         }
     }
 
@@ -366,6 +372,17 @@ impl Item {
             Side::Remote => (before.id, before.stamp) == (now.id, now.stamp),
         };
         before.kind == now.kind && (now.is_dir() || has_same_content)
+    }
+
+    /// Whether the local side has something new to send.
+    pub fn has_local_change(&self) -> bool {
+        match (self.before(Side::Local), self.now.local) {
+            (None, None) => false,
+            (Some(before), Some(now)) => {
+                !self.is_unchanged(Side::Local) || (before.mode, before.mtime) != (now.mode, now.mtime)
+            }
+            _ => true,
+        }
     }
 
     /// Whether it can be one end of a move on this side. The link to a lost share can still move.

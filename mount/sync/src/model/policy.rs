@@ -5,7 +5,7 @@ use kfs_engines::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use kfs_engines::transfer::is_large;
 use std::time::Duration;
 
-pub use kfs_engines::job::mass_deletion::{FEW_FILES, is_many, is_mass_deletion};
+pub use kfs_engines::job::mass_deletion::{FEW_FILES, is_mass_deletion};
 
 /// Deletions within this time add up to a hold.
 pub const WINDOW: Duration = Duration::from_secs(600);

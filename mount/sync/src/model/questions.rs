@@ -8,6 +8,15 @@ const DELETE_OR_UNDO: Remedies =
     &[("delete the files", Remedy::Answer(Decision::Allow)), ("get them back", Remedy::Answer(Decision::Undo))];
 const JOIN_SHARE: (&str, Remedy) = ("make it the share's content", Remedy::Answer(Decision::Upload));
 
+/// The three questions that a user faces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Topic {
+    Delete,
+    Publish,
+    SameFolder,
+}
+
 /// The user's answer to a question.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Decision {
@@ -45,7 +54,31 @@ impl Decision {
     }
 }
 
+impl Topic {
+    pub fn of_kind(kind: &str) -> Topic {
+        match kind {
+            "mass_deletion" | "checkout_in_share" | "moved_to_unsynced" | "may_have_moved" => Topic::Delete,
+            "share_path" | "share_replaced" => Topic::SameFolder,
+            _ => Topic::Publish,
+        }
+    }
+}
+
+impl fmt::Display for Topic {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Topic::Delete => "Delete these everywhere?",
+            Topic::Publish => "Publish these?",
+            Topic::SameFolder => "Is this the same folder?",
+        })
+    }
+}
+
 impl Question {
+    pub fn topic(self) -> Topic {
+        Topic::of_kind(self.kind())
+    }
+
     /// Identifies the reason for scripts.
     pub fn kind(self) -> &'static str {
         match self.doubt() {
@@ -59,7 +92,7 @@ impl Question {
             Doubt::SharePath => "share_path",
             Doubt::ShareReplaced => "share_replaced",
             Doubt::MovedToUnsynced => "moved_to_unsynced",
-            Doubt::Namesake => "may_have_moved",
+            Doubt::LinkedBack | Doubt::Namesake => "may_have_moved",
             Doubt::CheckoutInShare => "checkout_in_share",
             Doubt::UnlinkedShare | Doubt::MassDeletion => "mass_deletion",
         }
@@ -89,6 +122,7 @@ impl Question {
             Doubt::UnlinkedShare => {
                 "it is another user's shared folder, so deleting it removes only your link to the files"
             }
+            Doubt::LinkedBack => "it has moved behind a symlink, and sync copies only the link",
             Doubt::Namesake => "it is missing, and a new file of its name is in an ignored or unselected directory",
             Doubt::CheckoutInShare => "git may have removed it from a share whose members lack the repository",
             Doubt::MassDeletion => "many files, or a share's files, were deleted",
@@ -116,7 +150,7 @@ impl Question {
             Doubt::UnlinkedShare => {
                 &[("remove the link", Remedy::Answer(Decision::Allow)), ("get it back", Remedy::Answer(Decision::Undo))]
             }
-            Doubt::Namesake | Doubt::CheckoutInShare | Doubt::MassDeletion => DELETE_OR_UNDO,
+            Doubt::LinkedBack | Doubt::Namesake | Doubt::CheckoutInShare | Doubt::MassDeletion => DELETE_OR_UNDO,
         }
     }
 }

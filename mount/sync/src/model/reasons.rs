@@ -12,6 +12,7 @@ pub enum Reason {
     Unselected,
     InvalidRules,
     Reserved,
+    Freed,
     BuildOutput,
     /// An error gives the cause.
     ClosedShare,
@@ -40,6 +41,7 @@ impl Reason {
             Reason::Unselected => "it is outside --only",
             Reason::InvalidRules => "an ignore file above it cannot be read",
             Reason::Reserved => "its name is reserved for kfs",
+            Reason::Freed => "it was deleted here, and --no-delete keeps it on the server",
             Reason::BuildOutput => {
                 "it is build output that was ignored before a checkout, and stays local without --allow-uploads"
             }
@@ -68,6 +70,7 @@ impl Reason {
             Reason::Ignored | Reason::ForeignRule | Reason::Backup | Reason::GitLock => Skip::Ignored,
             Reason::Unselected => Skip::Unselected,
             Reason::InvalidRules | Reason::Unreadable => Skip::Unreadable,
+            Reason::Freed => Skip::Freed,
             Reason::BuildOutput => Skip::Withheld,
             Reason::ClosedShare | Reason::LostShare | Reason::DuplicateShare => Skip::LostShare,
             Reason::Reserved

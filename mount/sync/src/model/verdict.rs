@@ -1,5 +1,8 @@
 //! Decides whether a path is synced, skipped or held. `docs/spec/sync.md` shows the same table.
 
+#[cfg(test)]
+mod tests;
+
 use super::{Cause, ClosedShare, Facts, Reason, Skip};
 use std::fmt;
 
@@ -23,6 +26,7 @@ pub enum Doubt {
     ShareReplaced,
     MovedToUnsynced,
     UnlinkedShare,
+    LinkedBack,
     Namesake,
     CheckoutInShare,
     MassDeletion,
@@ -48,6 +52,7 @@ const TABLE: &[Row] = &[
     // Any machine can correct the rules, because their files are still synced.
     (|it| it.has_invalid_rules && !it.has_rules && !it.has_git_config, Verdict::Skip(Reason::InvalidRules)),
     (|it| it.is_reserved, Verdict::Skip(Reason::Reserved)),
+    (|it| it.keeps_remote && (it.was_freed || it.is_deleted), Verdict::Skip(Reason::Freed)),
     // What may be private.
     (|it| it.withheld == Some(Cause::RuleEnded) && it.is_build_output, Verdict::Skip(Reason::BuildOutput)),
     (|it| it.withheld == Some(Cause::RuleEnded), publish(Cause::RuleEnded)),
@@ -76,6 +81,7 @@ const TABLE: &[Row] = &[
     // Deletions that the user may not mean.
     (|it| it.has_moved_to_unsynced, ask(Doubt::MovedToUnsynced)),
     (|it| it.is_deleted && it.is_unlinked_share, ask(Doubt::UnlinkedShare)),
+    (|it| it.is_deleted && it.is_linked_back, ask(Doubt::LinkedBack)),
     (|it| it.is_deleted && it.has_unsynced_namesake, ask(Doubt::Namesake)),
     (|it| it.is_deleted && it.is_taken_from_share, ask(Doubt::CheckoutInShare)),
     (|it| it.is_deleted && it.is_mass_deletion, ask(Doubt::MassDeletion)),
@@ -109,6 +115,7 @@ impl Verdict {
                 Doubt::RenameWaits | Doubt::SharePath | Doubt::ShareReplaced => Some(Skip::Unreadable),
                 Doubt::MovedToUnsynced
                 | Doubt::UnlinkedShare
+                | Doubt::LinkedBack
                 | Doubt::Namesake
                 | Doubt::CheckoutInShare
                 | Doubt::MassDeletion => None,

@@ -26,6 +26,7 @@ pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot)
                 }
                 Skip::Ignored | Skip::Withheld => Some(Pause::ForeignRule),
                 Skip::LostShare => Some(Pause::LostShare),
+                Skip::Freed => Some(Pause::Freed),
                 Skip::Unselected => earlier.or(Some(Pause::Unselected)),
                 Skip::Excluded | Skip::Unreadable => earlier,
             }
@@ -98,9 +99,10 @@ fn missing(items: &Items, resumed: &BTreeMap<RelPath, Pause>) -> BTreeSet<RelPat
                 Pause::OwnRule | Pause::ForeignRule => lacks(item, Side::Remote),
                 // The link was removed, or leads to another share.
                 Pause::LostShare => path == top && is_gone(item, Side::Remote),
-                Pause::Unselected => false,
+                Pause::Unselected | Pause::Freed => false,
             };
-            if item.skip().is_none() && (spares_local || lacks(item, Side::Local)) {
+            let returns = lacks(item, Side::Local) && !item.decided.facts().keeps_remote;
+            if item.skip().is_none() && (spares_local || returns) {
                 trees.insert(path.clone());
             }
         }

@@ -4,11 +4,13 @@ mod deliberate;
 mod holds;
 
 use super::checkouts::Checkouts;
+use super::replacements::{Changes, Replacements};
 use super::{Deletion, Guard, Paths};
 use crate::events::Events;
 use crate::local::Disk;
 use crate::model::{
-    Decision, FEW_FILES, FINE_TICK_NANOS, Facts, Items, RelPath, Scope, Skip, Verdict, decide, host, is_routine,
+    Decision, FEW_FILES, FINE_TICK_NANOS, Facts, Items, RelPath, Scope, Side, Sides, Skip, Verdict, decide, host,
+    is_routine,
 };
 use crate::plan::{Action, Plan, Step};
 use crate::remote::Namespaces;
@@ -22,6 +24,8 @@ use tokio::time::Instant;
 pub struct Deletions {
     pub guard: Guard,
     checkouts: Checkouts,
+    /// By the side that sync changes.
+    replacements: Sides<Replacements>,
     pub deliberate: Deliberate,
     checkpoints: Stored<Checkpoints>,
     /// When the last full scan began, until the checkpoint has it.
@@ -52,6 +56,7 @@ impl Deletions {
             full_scan_nanos: None,
             reasons: BTreeMap::new(),
             checkouts: Checkouts::default(),
+            replacements: Sides::default(),
             deliberate: Deliberate::default(),
             decision: None,
             allows_all,
@@ -83,6 +88,12 @@ impl Deletions {
     }
 
     pub fn begin_round(&mut self, scope: &mut Scope) {
+        for side in Side::BOTH {
+            self.replacements[side].begin_round(Instant::now());
+            if self.guard.held_files() == 0 {
+                self.replacements[side].forget_hold();
+            }
+        }
         if scope.is_everything() {
             self.full_scan_nanos = Some(host::now_nanos() - FINE_TICK_NANOS as i64);
         }
@@ -135,20 +146,34 @@ impl Deletions {
         let confirmed = Vec::from_iter(found.keys().filter(is_confirmed).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
         for (path, _) in found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some()) {
-            let verdict = decide(&Facts {
-                is_deleted: true,
-                is_unlinked_share: items[path].is_unlinked(),
-                is_taken_from_share: self.checkouts.has_taken_from_share(path),
-                ..items[path].decided.facts()
-            });
+            let verdict = self.verdict(path, items);
             if verdict.question().is_some() {
                 self.guard.hold_file(path.clone());
                 self.reasons.insert(path.clone(), verdict);
             }
         }
+        let mut counted = Sides::<Vec<RelPath>>::default();
+        if let Some(total) = total {
+            for side in Side::BOTH {
+                let changes = self.changes(side, items, actions, &found, total);
+                let is_held = |path: &RelPath| self.guard.held().contains_key(path);
+                for path in self.replacements[side].find(scope, &changes, is_held, Instant::now()) {
+                    match found.get_mut(path) {
+                        Some(kind) => *kind = Deletion::Routine,
+                        None => rescan(path),
+                    }
+                }
+                counted[side] = changes.deleted.into_iter().filter(|path| !is_held(path)).collect();
+            }
+        }
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());
+        for side in Side::BOTH {
+            let mut held = std::mem::take(&mut counted[side]);
+            held.retain(|path| self.guard.held().contains_key(path));
+            self.replacements[side].held(held, total.unwrap_or_default(), Instant::now());
+        }
         self.deliberate.confirm(items, &confirmed.iter().filter(|path| admitted.contains(path)).collect());
         self.answers.drop_finished(&self.guard);
         self.reasons.retain(|path, _| self.guard.held().contains_key(path));
@@ -191,6 +216,39 @@ impl Deletions {
     /// Drops the decision once no deletion is pending. After a rename it stays, because more deletions may appear.
     pub fn end_round(&mut self, has_renamed: bool) {
         self.decision.take_if(|_| self.guard.due().is_none() && !has_renamed);
+        for side in Side::BOTH {
+            self.replacements[side].end_round(Instant::now());
+        }
+    }
+
+    /// The verdict about a planned deletion, however few others there are.
+    fn verdict(&self, path: &RelPath, items: &Items) -> Verdict {
+        let is_linked_back = |path: RelPath| items.get(&path).is_some_and(|item| item.decided.facts().is_linked_back);
+        decide(&Facts {
+            is_deleted: true,
+            is_unlinked_share: items[path].is_unlinked(),
+            is_linked_back: path.ancestry().any(is_linked_back),
+            is_taken_from_share: self.checkouts.has_taken_from_share(path),
+            ..items[path].decided.facts()
+        })
+    }
+
+    /// The plan's new files on one side, and the deletions there that they can make up for.
+    fn changes<'a>(&self, side: Side, items: &Items, actions: &'a [Action], found: &Paths, total: u64) -> Changes<'a> {
+        let mut changes = Changes { new: Vec::new(), deleted: BTreeSet::new(), total };
+        for Action { path, step } in actions {
+            let item = &items[path];
+            if *step == Step::Copy(side) && item.base.is_none() && item.now[side].is_none() && !path.is_in_dot_git() {
+                changes.new.push(path);
+            } else if *step == Step::Delete(side)
+                && found.get(path) == Some(&Deletion::File)
+                && !self.reasons.contains_key(path)
+                && !path.ancestry().any(|dir| found.get(&dir) == Some(&Deletion::Share))
+            {
+                changes.deleted.insert(path.clone());
+            }
+        }
+        changes
     }
 
     fn classify(&self, items: &Items, actions: &[Action], base: &Snapshot) -> Paths {

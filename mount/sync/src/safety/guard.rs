@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::model::{FEW_FILES, RelPath, WINDOW, is_many, is_mass_deletion};
+use crate::model::{FEW_FILES, RelPath, WINDOW, is_mass_deletion};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -128,8 +128,17 @@ impl Guard {
         self.held.insert(path, Deletion::File);
     }
 
-    /// Notes the new files of one round.
+    /// Notes the new files of one round. Each makes up for an earlier deletion in its directory.
     pub fn added(&mut self, files: &[&RelPath]) {
+        let mut gains = BTreeMap::<RelPath, usize>::new();
+        for path in files.iter().take_while(|_| !self.recent.is_empty()) {
+            *gains.entry(path.parent()).or_default() += 1;
+        }
+        self.recent.retain(|path, _| {
+            let Some(gain @ 1..) = gains.get_mut(&path.parent()) else { return true };
+            *gain -= 1;
+            false
+        });
         if files.len() as u64 <= FEW_FILES {
             files.iter().for_each(|path| self.newest.push_front(RelPath::clone(path)));
             self.newest.truncate(FEW_FILES as usize);
@@ -191,7 +200,7 @@ impl Guard {
         let mut shares = self.pending.iter().filter(|(_, kind)| **kind == Deletion::Share);
         let is_mass = files > 0 && self.holds_everything
             || is_many(files, left)
-            || is_mass_deletion(files, total)
+            || is_mass_deletion(files, 0, total)
             || shares.any(|(share, _)| count_files(share.below(&self.pending)) > 0);
         let adds_up = older > 0 && is_many(older + earlier, left + earlier);
         if is_mass || adds_up {
@@ -232,6 +241,11 @@ impl Burst {
     fn due(self) -> Instant {
         (self.first + MAX_WAIT).min(self.last + CONFIRM_AFTER)
     }
+}
+
+/// A small folder may lose its files one after another.
+fn is_many(files: u64, total: u64) -> bool {
+    is_mass_deletion(files, 0, total.max(FEW_FILES + 1))
 }
 
 fn files_of(paths: &Paths) -> impl Iterator<Item = &RelPath> + Clone {

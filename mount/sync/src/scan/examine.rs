@@ -3,8 +3,8 @@
 use super::{Dir, Entry, Scan};
 use crate::local::git::{self, Index};
 use crate::local::{Disk, hash_blocks, is_open_for_writing, modes};
-use crate::model::{Cause, Direction, Item, RelPath, Side, Stamp, is_reserved};
-use crate::privacy::{Sources, Withheld, is_issued_secret, may_upload_tracked};
+use crate::model::{Cause, Direction, Item, Node, Pause, RelPath, Side, Stamp, is_reserved, is_routine};
+use crate::privacy::{Sources, Withheld, follow_links, is_issued_secret, may_upload_tracked};
 use crate::state::{Pairing, Snapshot};
 use kfs_engines::transfer::attributes::local_mode;
 use proto::message::FileKind;
@@ -40,6 +40,9 @@ impl Examiner<'_> {
             if item.is_skipped() {
                 break;
             }
+        }
+        if !item.is_skipped() {
+            self.note_departure(&mut item);
         }
         self.note_own_files(&mut item, is_own_file);
         let nodes = item.now;
@@ -115,6 +118,43 @@ impl Examiner<'_> {
             facts.is_unknown = is_unknown;
             facts.is_unstaged = is_unstaged;
         });
+    }
+
+    /// Collects what has become of a synced file or directory that is no longer one.
+    fn note_departure(&self, item: &mut Item) {
+        let Some(before) = item.before(Side::Local) else { return };
+        if item.now.local.is_some_and(|now| now.kind == before.kind) {
+            return;
+        }
+        let is_link = item.now.local.is_some_and(|now| now.kind == FileKind::Symlink);
+        let is_linked_back = is_link && self.leads_to(before);
+        // A stale journal or ref on the server would damage its database or repository.
+        let keeps_remote =
+            self.pairing.choices.no_delete && !is_routine(self.path, |other| self.disk.join(other).exists());
+        let is_vacant = item.now.local.is_none() || is_linked_back;
+        let was_freed = item.pause == Some(Pause::Freed) && is_vacant && item.now.remote.is_some();
+        item.decided.note(|facts| {
+            facts.is_linked_back = is_linked_back;
+            facts.keeps_remote = keeps_remote;
+            facts.was_freed = was_freed;
+        });
+    }
+
+    /// Whether the symlink at the path leads to the node that it has replaced, in a place that is not synced.
+    fn leads_to(&self, old: Node) -> bool {
+        let Examiner { disk, path, .. } = *self;
+        let end = follow_links(disk, path).pop().filter(|end| !disk.join(end).is_symlink());
+        if path.may_have_rules() || end.is_some_and(|end| self.pairing.reaches(disk, &end, old.is_dir())) {
+            return false;
+        }
+        let link = disk.join(path);
+        if !old.is_dir() {
+            let has_name = link.read_link().is_ok_and(|target| target.file_name() == link.file_name());
+            return has_name || link.metadata().is_ok_and(|meta| meta.is_file() && meta.len() == old.size);
+        }
+        let is_there = |child: &RelPath| disk.join(child).symlink_metadata().is_ok();
+        // The target of a dangling link may be on a disk that is not mounted.
+        !link.exists() || self.base.children(path).map_or(true, |all| all.iter().any(|(child, _)| is_there(child)))
     }
 
     /// `has_own_inode` tells that the local file is one of kfs's own, or a copy, whatever its path.

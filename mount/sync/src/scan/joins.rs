@@ -89,7 +89,8 @@ impl Context<'_> {
         let was_share = |old: Node| old.id == root.id || Some(old.ino()) == self.remote.origin_of(share);
         let has_own_files = || path.below(items).any(|(_, item)| is_own_file(item));
         let is_stranger = if item.before(Side::Remote).is_some_and(was_share) {
-            let is_replaced = !item.has_same_id(Side::Local) || !local.id.has_birth() && self.has_lost_all(path)?;
+            let is_replaced =
+                !item.has_same_id(Side::Local) || !local.id.has_birth() && self.has_lost_all(path, items)?;
             is_replaced && !self.is_copy && (item.frozen != Some(Side::Remote) || has_own_files())
         } else {
             known != Some(share) && has_own_files()
@@ -98,10 +99,15 @@ impl Context<'_> {
     }
 
     /// Whether a directory has none of its synced entries. Without birth times, only that reveals a replacement.
-    fn has_lost_all(&self, dir: &RelPath) -> Result<bool> {
+    fn has_lost_all(&self, dir: &RelPath, items: &Items) -> Result<bool> {
         let children = self.base.children(dir)?;
         if children.is_empty() || children.iter().any(|(path, _)| self.disk.join(path).symlink_metadata().is_ok()) {
             return Ok(false);
+        }
+        for file in dir.below(items).filter_map(|(_, item)| item.now.local).filter(|node| !node.is_dir()) {
+            if self.base.paths_of(Side::Local, file)?.iter().any(|path| path.is_within(dir)) {
+                return Ok(false);
+            }
         }
         let ids = BTreeSet::from_iter(children.iter().map(|(_, base)| base.nodes.local.id).filter(|id| id.has_birth()));
         let mut entries = std::fs::read_dir(self.disk.join(dir)).into_iter().flatten().flatten();

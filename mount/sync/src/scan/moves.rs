@@ -158,7 +158,13 @@ impl Finder<'_> {
         let may_have_left = |path: &RelPath| match side {
             _ if items.get(path).is_some_and(|item| !item.has_same_id(side)) => false,
             Side::Local => node.is_dir() || !self.is_at(path, node.key()),
-            Side::Remote => node.is_dir() || !self.scope.covers(path) || is_pruned(items, path),
+            Side::Remote => {
+                let is_freed = |path: RelPath| items.get(&path).and_then(Item::skip) == Some(Skip::Freed);
+                node.is_dir()
+                    || !self.scope.covers(path)
+                    || is_pruned(items, path)
+                    || path.parent().ancestry().any(is_freed)
+            }
         };
         Ok(self.base.paths_of(side, node)?.into_iter().find(may_have_left))
     }

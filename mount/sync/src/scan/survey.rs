@@ -1,10 +1,11 @@
 //! Runs the scans of a folder, and keeps what they find between rounds.
 
+use super::inspect::{Inspected, Inspector};
 use super::joins::{self, Joins};
 use super::moves::unfinished::Unfinished;
 use super::moves::unsent::UnsentMoves;
 use super::moves::{Coverage, Finder, Move};
-use super::{Scan, Scanner, markers};
+use super::{Scan, Scanner, freed, markers};
 use crate::events::{Events, FeedEvents, Freshness, LocalWatcher, Retries};
 use crate::local::{Disk, stat};
 use crate::model::host::{Fault, has_fault};
@@ -47,6 +48,8 @@ pub struct Survey {
     pub unsent: Rc<UnsentMoves>,
     /// Ignored paths that were synced before, and deleted ones that stay for the sake of ignored files.
     pub ignored: BTreeSet<RelPath>,
+    /// The local deletions that `--no-delete` has not passed on.
+    pub freed: BTreeSet<RelPath>,
     reporter: Arc<dyn Reporter>,
     watcher: Option<LocalWatcher>,
     sources: Sources,
@@ -84,6 +87,7 @@ impl Survey {
             unfinished: Unfinished::load(state)?,
             unsent: Rc::new(UnsentMoves::load(&disk.root, Arc::clone(events))),
             ignored: BTreeSet::new(),
+            freed: BTreeSet::new(),
             full_scan: (Instant::now(), Duration::ZERO),
         })
     }
@@ -147,6 +151,9 @@ impl Survey {
             let mut moves = finder.run(&mut scan.items).await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
+            }
+            if pairing.choices.no_delete {
+                freed::follow(&mut scan, &mut moves, base)?;
             }
             let mut unscanned =
                 BTreeSet::from_iter(self.work_trees.scanned(scope, std::mem::take(&mut scan.work_trees)));
@@ -222,11 +229,18 @@ impl Survey {
         }
         self.skipped.retain(|path, _| !scope.covers(path));
         self.skipped.extend(skipped);
+        self.freed.retain(|path| !scope.covers(path));
+        let freed = items.iter().filter(|(_, item)| item.skip() == Some(Skip::Freed));
+        self.freed.extend(freed.map(|(path, _)| path.clone()));
         self.conflicts.retain(|path| !scope.covers(path));
         self.conflicts.extend(conflicts);
         self.freshness.scanned(scope, &items);
         self.count_paused(scope, &items, base)?;
         Ok(Findings { items, moves, corrections })
+    }
+
+    pub fn inspect(&mut self, path: &RelPath, disk: &Disk, pairing: &Pairing, state: &mut State) -> Result<Inspected> {
+        Inspector::new(disk, pairing, &mut self.withheld, &state.snapshot()?).path(path)
     }
 
     pub fn planned(&mut self, scope: &Scope, items: &Items, plan: &Plan, moves: Vec<Move>) {

@@ -35,6 +35,8 @@ pub enum Rule {
     Copied,
     /// Only concurrent changes make conflict copies.
     Conflict,
+    /// Sync asks only after something that can justify that question.
+    Needless,
     /// Sync becomes idle and then sends no request, and a restart changes nothing.
     Restless,
     /// Sync catches up once it has access, space and consent to deletions.
@@ -102,6 +104,9 @@ impl Checker {
         self.nothing_has_returned(model, &now)?;
         self.moves_keep_identity(model, &now)?;
         self.conflicts_have_a_cause(model, &now)?;
+        for (device, folder) in now.folders.iter().enumerate() {
+            consent.causes.check(device, folder)?;
+        }
         self.close_changes(model, &now);
         consent.check(model, &now.server.all)?;
         model.ignored.clear();
@@ -241,9 +246,12 @@ impl Checker {
                     .filter(|(_, it)| model.versions.get(*it).is_some_and(|it| it.file == version.file));
                 Vec::from_iter(own.map(|(path, _)| path.clone()))
             };
-            // A send-only folder repeats no move.
+            // A send-only folder repeats no move, and `--no-delete` guesses none.
             let can_follow = changes.iter().all(|it| match it.place {
-                Place::Device(device) => now.folders[device].status.direction() != Direction::SendOnly,
+                Place::Device(device) => {
+                    let status = &now.folders[device].status;
+                    status.direction() != Direction::SendOnly && !status.has_no_delete()
+                }
                 Place::Server => true,
             });
             let paths = paths_in(&now.server.all);

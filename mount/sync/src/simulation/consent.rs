@@ -3,6 +3,7 @@
 use super::checker::{Rule, Violation};
 use super::files::{self, Content, Files, contents, copies};
 use super::model::{Lineage, Model};
+use super::needless::Causes;
 use super::script::{Edit, Place};
 use crate::model::RelPath;
 use proto::Ino;
@@ -10,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct Consent {
+    pub causes: Causes,
+    /// The folder whose deletions are no consent to delete on the server.
+    pub no_delete: Option<Place>,
     /// The files that the server had at the last check and that nobody has deleted, with their path then.
     kept: BTreeMap<Lineage, RelPath>,
     /// Directories with the name of a share that a user has made.
@@ -26,7 +30,16 @@ pub struct Consent {
 
 impl Consent {
     /// `model` already has the edit.
-    pub fn edited(&mut self, model: &Model, edit: &Edit, before: &Files, after: &Files) {
+    pub fn edited(&mut self, model: &Model, place: Place, edit: &Edit, before: &Files, after: &Files) {
+        self.causes.edited(place, edit, before);
+        if self.no_delete == Some(place) {
+            if matches!(edit, Edit::Remove(_)) {
+                return;
+            }
+            // What arrives at the path of a freed file is its next version.
+            let arrived = Vec::from_iter(after.keys().filter(|path| path.is_within(edit.target())));
+            self.kept.retain(|_, old| before.contains_key(old) || !arrived.contains(&&*old));
+        }
         let (target, written) = (edit.target(), model.file_at(after, edit.target()));
         for path in before.keys().filter(|path| path.is_within(target) && after.get(*path) != before.get(*path)) {
             self.kept.retain(|file, _| Some(*file) == written || Some(*file) != model.file_at(before, path));

@@ -7,7 +7,8 @@ use super::link::{Gate, Link};
 use super::script::{Answer, Choice, DeviceSetup, User};
 use super::trace::note;
 use crate::model::RelPath;
-use crate::status::{Monitor, Phase, commands, flush};
+use crate::status::outcome::{Goal, judge};
+use crate::status::{Monitor, Phase, commands};
 use crate::{Decision, Direction, Folder, Options, Pairing, Request, Selection, prepare};
 use anyhow::{Context, Result, bail};
 use kfs_client::ClientConfig;
@@ -34,6 +35,8 @@ pub struct Device {
     pub key_file: Option<PathBuf>,
     /// `--gitignore` or `--no-gitignore` at the next start.
     pub gitignore: Option<bool>,
+    /// Applies from the next start.
+    pub no_delete: bool,
     kernel: Rc<Kernel>,
     process: Option<Process>,
 }
@@ -65,6 +68,7 @@ impl Device {
             new_choice,
             key_file: None,
             gitignore: None,
+            no_delete: false,
             kernel,
             process: None,
         }
@@ -101,6 +105,7 @@ impl Device {
         };
         let mut pairing = Pairing::update(stored, options.init.as_deref(), &Access::default()).context("no pairing")?;
         pairing.gitignore = self.gitignore.take().unwrap_or(pairing.gitignore);
+        pairing.choices.no_delete = self.no_delete;
         if let Some(choice) = self.new_choice.take() {
             choose(&mut pairing, &root, choice)?;
         }
@@ -162,7 +167,7 @@ impl Device {
     }
 
     pub fn passes_flush(&self) -> bool {
-        flush::verdict(&self.process.as_ref().expect("sync runs").monitor).is_ok()
+        judge(&self.process.as_ref().expect("sync runs").monitor, Goal::Flushed).is_ok()
     }
 
     pub fn phase(&self) -> Phase {
@@ -216,6 +221,14 @@ impl Status {
 
     pub fn only(&self) -> Vec<RelPath> {
         self.0["only"].as_array().unwrap().iter().map(|tree| RelPath::from(tree.as_str().unwrap())).collect()
+    }
+
+    pub fn files(&self) -> u64 {
+        self.0["files"].as_u64().unwrap()
+    }
+
+    pub fn has_no_delete(&self) -> bool {
+        self.0["no_delete"] == true
     }
 
     pub fn direction(&self) -> Direction {
@@ -300,5 +313,6 @@ async fn sync(
     };
     syncer.stop(result.as_ref().err()).await;
     remote.close().await;
-    result
+    result?;
+    if options.once { judge(&monitor, Goal::Complete).map_err(anyhow::Error::msg) } else { Ok(()) }
 }

@@ -72,6 +72,7 @@ pub fn setup(seed: u64) -> Setup {
         seed,
         devices,
         has_birth_times: seed % 8 != 5,
+        no_delete: seed % 7 == 6,
         role: if random.one_in(5) { Role::Reader } else { Role::Writer },
         fault: None,
     }

@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::files::{self, Content, Entry, Files, padded};
 use super::script::{Command, Edit, User};
 use super::users::{grant_to_bob, replace, uploader};
-use crate::model::{IGNORE_FILE, RelPath};
+use crate::model::RelPath;
 use anyhow::{Context, Result, ensure};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source};
 use kfs_engines::history::undelete;
@@ -166,10 +166,13 @@ impl RemoteUsers {
                 match attr.kind {
                     _ if files::is_reserved(&path) => continue,
                     FileKind::Dir => dirs.push((path.clone(), attr.ino)),
-                    FileKind::Symlink if files::is_named(&path, IGNORE_FILE) => {
-                        entry.content = Some(Content::of(&tree.readlink(attr.ino).await?));
+                    FileKind::Symlink => {
+                        let target = tree.readlink(attr.ino).await?;
+                        match self.shares.get(&target[..]) {
+                            Some(share) => entry.ino = Ino::root(*share).0,
+                            None => entry.content = Some(Content::of(&target)),
+                        }
                     }
-                    FileKind::Symlink => entry.ino = Ino::root(self.shares[&tree.readlink(attr.ino).await?[..]]).0,
                     _ => entry.content = Some(self.content(&tree, &attr).await?),
                 }
                 files.insert(path, entry);

@@ -248,6 +248,42 @@ fn a_deleted_ref_does_not_return_from_packed_refs_that_both_machines_have_rewrit
 }
 
 #[test]
+fn dropped_stashes_and_deleted_tags_stay_gone_after_work_elsewhere() {
+    const STASH: &str = "stash() { echo $1 >1; git stash push -qm $1; }";
+    const LIST: &str =
+        "cd app; git fsck >&2; test \"$(git rev-parse -q --verify refs/stash)\" = \"$(git stash list -1 --format=%H)\"
+        (git tag; git stash list --format=%s | cut -d' ' -f3) | xargs";
+    for (one, another, left) in [
+        ("git tag -d v1", "git tag v3; git gc -q", "v2 v3 b a"),
+        ("git tag -d v1", "git tag -d v2", "b a"),
+        ("git stash drop -q", "stash c", "v1 v2 c a"),
+        ("git stash drop -q stash@{1}", "stash c; git gc -q", "v1 v2 c b"),
+        ("git stash clear", "stash c", "v1 v2 c"),
+        ("git stash drop -q", "git stash drop -q stash@{1}", "v1 v2"),
+    ] {
+        for works in [[one, another], [another, one]] {
+            Laptop::test(async |laptop| {
+                let mut other = clone_repository(laptop).await;
+                laptop.sh(&format!("cd app; {STASH}; stash a; stash b; git tag v1; git tag v2; git gc -q"));
+                for _ in 0..2 {
+                    sync_quietly(laptop, false).await;
+                    laptop.switch(&mut other);
+                }
+                for work in works {
+                    laptop.sh(&format!("cd app; {STASH}; {work}"));
+                    laptop.switch(&mut other);
+                }
+                for round in 0..3 {
+                    sync_quietly(laptop, false).await;
+                    assert!(round == 0 || laptop.sh(LIST).trim() == left, "{works:?}: {}", laptop.sh(LIST));
+                    laptop.switch(&mut other);
+                }
+            });
+        }
+    }
+}
+
+#[test]
 fn a_work_tree_that_both_machines_have_can_be_removed() {
     Laptop::test(async |laptop| {
         let mut other = clone_repository(laptop).await;

@@ -20,6 +20,8 @@ pub struct Setup {
     /// Alice's role in Bob's share.
     pub role: Role,
     pub has_birth_times: bool,
+    /// The first device has `--no-delete`.
+    pub no_delete: bool,
     pub fault: Option<Fault>,
 }
 

@@ -89,6 +89,9 @@ impl World {
         for (number, device) in setup.devices.iter().enumerate() {
             devices.push(Device::new(dir.join(format!("device{number}")), device, &cluster, &gate, &kernel));
         }
+        devices[0].no_delete = setup.no_delete;
+        let mut consent = Consent::default();
+        consent.no_delete = setup.no_delete.then_some(Place::Device(0));
         Ok(World {
             cluster,
             remote,
@@ -96,7 +99,7 @@ impl World {
             kernel,
             devices,
             model: Rc::new(RefCell::new(Model::new(&server.all))),
-            consent: Rc::default(),
+            consent: Rc::new(RefCell::new(consent)),
             checker: Checker::default(),
             requests: Requests::observe(),
             server,
@@ -199,7 +202,7 @@ impl World {
                 kernel.edit(&root, &edit, &before).unwrap();
                 let after = files::read(&root);
                 model.borrow_mut().edited(Place::Device(device), &edit, &before, &after);
-                consent.borrow_mut().edited(&model.borrow(), &edit, &before, &after);
+                consent.borrow_mut().edited(&model.borrow(), Place::Device(device), &edit, &before, &after);
                 // The checker does not know of paths that were withheld since its last run.
                 if let Some(change) = model.borrow_mut().open.last_mut() {
                     change.destroyed.retain(|(path, _)| !skipped.iter().any(|tree| path.is_within(tree)));
@@ -225,7 +228,7 @@ impl World {
         // A removal deletes what it can, and then fails on a folder with members.
         if result.is_ok() || matches!(edit, Edit::Remove(_)) && before != after.alice {
             self.model.borrow_mut().edited(Place::Server, edit, &before, &after.alice);
-            self.consent.borrow_mut().edited(&self.model.borrow(), edit, &before, &after.alice);
+            self.consent.borrow_mut().edited(&self.model.borrow(), Place::Server, edit, &before, &after.alice);
         }
         self.model.borrow_mut().published(&after.all);
         Ok(())
@@ -250,7 +253,10 @@ impl World {
                     self.consent.borrow_mut().shared(dir, place, &self.files(place));
                 }
             }
-            Command::Restore { .. } => self.consent.borrow_mut().allow_deletes(),
+            Command::Restore { .. } => {
+                self.consent.borrow_mut().allow_deletes();
+                self.consent.borrow_mut().causes.changed_in_bulk();
+            }
             Command::Undelete(_) => {}
         }
         drop(closed);
@@ -315,6 +321,7 @@ impl World {
             }
             Answer::UndoDeletes => self.record(device, Kind::Merge, &status.named()),
             Answer::Revert => {
+                self.consent.borrow_mut().causes.changed_in_bulk();
                 self.consent.borrow_mut().allow_deletes();
                 let (different, mut model) = (differences(&local, remote), self.model.borrow_mut());
                 let is_frozen = |path: &RelPath| {
@@ -486,10 +493,10 @@ impl Outcome {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Setup { seed, devices, role, .. } = &self.script.setup;
+        let Setup { seed, devices, role, no_delete, .. } = &self.script.setup;
         writeln!(out, "== seed {seed}: {}", self.violation.as_ref().map_or("passes".to_owned(), ToString::to_string))?;
         let devices = Vec::from_iter(devices.iter().map(|device| (device.user, &device.choice, device.latency_ms)));
-        write!(out, "   {devices:?}, Alice is a {role:?}")?;
+        write!(out, "   {devices:?}, Alice is a {role:?}, no_delete: {no_delete}")?;
         self.script.steps.iter().try_for_each(|Step(trigger, action)| write!(out, "\n   {trigger:?} {action:?}"))
     }
 }

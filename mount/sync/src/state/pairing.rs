@@ -17,6 +17,8 @@ const PAIRING_FILE: &str = "pairing";
 const FORMAT: u32 = 1;
 /// Versions that would disregard the choices refuse this format.
 const FORMAT_WITH_CHOICES: u32 = 3;
+/// Versions that would pass deletions on refuse this format.
+const FORMAT_WITH_NO_DELETE: u32 = 4;
 
 /// The remote directory and the flags that reach it. It holds no secret.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,14 +63,17 @@ impl Pairing {
         let decode = |has_hash: bool| {
             let mut rest = &bytes[..];
             let pairing: Pairing = checksum::take(&mut rest, has_hash)?;
-            (rest.is_empty() && matches!(pairing.format, FORMAT | FORMAT_WITH_CHOICES)).then_some(pairing)
+            let is_known = matches!(pairing.format, FORMAT | FORMAT_WITH_CHOICES | FORMAT_WITH_NO_DELETE);
+            (rest.is_empty() && is_known).then_some(pairing)
         };
         decode(true).or_else(|| decode(false)).map(Some).with_context(|| {
             let flags = last_flags(dir);
             format!(
                 "{} is damaged or from a newer version; upgrade kfs, or delete the file and run kfs sync with {}",
                 shown(&file),
-                flags.as_deref().unwrap_or("--init and the same --only, --send-only or --receive-only as before")
+                flags
+                    .as_deref()
+                    .unwrap_or("--init and the same --only, --no-delete, --send-only or --receive-only as before")
             )
         })
     }
@@ -157,7 +162,11 @@ impl Pairing {
     }
 
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let format = if self.choices == Choices::default() { FORMAT } else { FORMAT_WITH_CHOICES };
+        let format = match &self.choices {
+            Choices { no_delete: true, .. } => FORMAT_WITH_NO_DELETE,
+            choices if *choices != Choices::default() => FORMAT_WITH_CHOICES,
+            _ => FORMAT,
+        };
         side_file::save(dir, PAIRING_FILE, rmp_serde::to_vec_named(&Pairing { format, ..self.clone() })?)
             .with_context(|| format!("cannot write {}", shown(dir.join(STATE_DIR).join(PAIRING_FILE))))
     }
@@ -172,8 +181,10 @@ fn last_flags(dir: &Path) -> Option<String> {
         only: Vec<String>,
         #[serde(default)]
         direction: Direction,
+        #[serde(default)]
+        no_delete: bool,
     }
-    let Saved { remote, only, direction } =
+    let Saved { remote, only, direction, no_delete } =
         serde_json::from_slice(&fs::read(dir.join(STATE_DIR).join(STATUS_FILE)).ok()?).ok()?;
     let direction = match direction {
         Direction::TwoWay => "",
@@ -181,7 +192,8 @@ fn last_flags(dir: &Path) -> Option<String> {
         Direction::ReceiveOnly => " --receive-only",
     };
     let only = String::from_iter(only.iter().map(|path| format!(" --only={}", quoted(path))));
-    let flags = format!("--init {}{only}{direction}", quoted(&remote));
+    let no_delete = if no_delete { " --no-delete" } else { "" };
+    let flags = format!("--init {}{only}{direction}{no_delete}", quoted(&remote));
     // The report has escaped paths, which would name other files.
     (!remote.is_empty() && !flags.contains('\\')).then_some(flags)
 }

@@ -6,7 +6,8 @@ use crate::safety::{Deletion, Paths, held_message};
 use kfs_base::escape::{quoted, shown};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 /// All text is escaped for terminals.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +52,12 @@ impl Lag {
             .or_else(|| omitted.into_iter().chain([&report.errors]).any(List::is_cut).then_some(Lag::Unknown))
     }
 
+    /// Like [`Lag::of_idle`], for paths of a stopped sync that have nothing to send.
+    pub fn of_last_run(dir: &Path, paths: &[PathBuf]) -> Option<Lag> {
+        let paths = BTreeSet::from_iter(paths.iter().map(|path| RelPath::new(path.as_os_str().as_bytes())));
+        Lag::of_idle(&paths, &Paths::new(), &super::saved(dir))
+    }
+
     /// Whether a running sync cannot catch up without the user.
     pub fn is_stuck(&self) -> bool {
         matches!(self, Lag::Held { .. } | Lag::Failed { .. })
@@ -92,7 +99,7 @@ impl List {
 }
 
 impl Line {
-    fn covers(&self, path: &RelPath) -> bool {
+    pub(super) fn covers(&self, path: &RelPath) -> bool {
         self.path == "." || path.ancestry().any(|above| above.to_string() == self.path)
     }
 

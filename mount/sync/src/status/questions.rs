@@ -1,7 +1,7 @@
 //! Groups the paths that wait for the user into questions, each with its reason and its commands.
 
 use super::MAX_LISTED;
-use crate::model::{self, RelPath, Remedy, Sides, Verdict, with_path};
+use crate::model::{self, RelPath, Remedy, Sides, Topic, Verdict, with_path};
 use kfs_base::escape::quoted;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -12,6 +12,8 @@ const MAX_NAMED: usize = 10;
 /// All text is escaped for terminals.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Question {
+    #[serde(default = "unknown_topic")]
+    pub question: Topic,
     pub kind: String,
     pub reason: String,
     count: usize,
@@ -53,6 +55,16 @@ impl Question {
         questions
     }
 
+    /// Completes a question that an earlier release has saved.
+    pub(super) fn add_topic(&mut self) {
+        self.question = Topic::of_kind(&self.kind);
+    }
+
+    /// Whether it is known to be about the path.
+    pub(super) fn names(&self, path: &RelPath) -> bool {
+        path.ancestry().any(|part| self.paths.contains(&part.to_string()))
+    }
+
     /// The paths and the reason, in one line.
     pub fn summary(&self) -> String {
         let more = self.count.saturating_sub(self.paths.len());
@@ -64,7 +76,9 @@ impl Question {
         let line = |it: &Answer| {
             format!("  to {}: {}", it.effect, it.command.as_ref().or(it.advice.as_ref()).map_or("", |it| it))
         };
-        std::iter::once(format!("QUESTION: {}", self.summary())).chain(self.answers.iter().map(line))
+        [format!("QUESTION: {}", self.summary()), format!("  {}", self.question)]
+            .into_iter()
+            .chain(self.answers.iter().map(line))
     }
 
     fn new(sides: Sides<&Path>, reason: model::Question, paths: &[&RelPath], holds: &[&RelPath]) -> Question {
@@ -81,6 +95,7 @@ impl Question {
             Answer { effect: (*effect).to_owned(), command, advice }
         };
         Question {
+            question: reason.topic(),
             kind: reason.kind().to_owned(),
             reason: reason.why().to_owned(),
             count: paths.len(),
@@ -88,4 +103,8 @@ impl Question {
             answers: reason.remedies().iter().map(answer).collect(),
         }
     }
+}
+
+fn unknown_topic() -> Topic {
+    Topic::Publish
 }

@@ -6,12 +6,20 @@ use crate::safety::held_message;
 use indicatif::BinaryBytes;
 use kfs_base::escape::quoted;
 use kfs_engines::transfer::flow::Rate;
+use std::fmt;
+
+const MAX_NAMED_SHARES: usize = 10;
 
 impl Report {
     pub fn text(&self, is_verbose: bool) -> String {
         let advice = self.advice();
         let pid = self.pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
         let mut lines = vec![format!("{} is paired with {}{pid}: {}", self.folder, self.remote, self.state_text())];
+        if self.other_shares.count > 0 {
+            let paths = Vec::from_iter(self.other_shares.items.iter().take(MAX_NAMED_SHARES).map(|line| &*line.path));
+            let more = if self.other_shares.count > paths.len() { " and more" } else { "" };
+            lines.push(format!("not included: {}{more}; pair a share with a folder of its own", paths.join(", ")));
+        }
         if is_verbose || advice.is_some() {
             lines.extend(self.problem_lines());
         }
@@ -19,6 +27,17 @@ impl Report {
             lines.extend(self.detail_lines());
         }
         Vec::from_iter(advice.into_iter().chain([lines.join("\n  ")])).join("\n")
+    }
+
+    /// Names a path that sync has yet to finish.
+    pub fn awaited(&self) -> Option<String> {
+        let line = self.pending.items.iter().find(|line| line.path != ".")?;
+        Some(format!("waiting for {line}"))
+    }
+
+    /// Whether that path waits for another program.
+    pub fn awaits_program(&self) -> bool {
+        self.pending.items.first().is_some_and(|line| !line.reason.is_empty())
     }
 
     /// Returns the advice for the folder's most urgent problem.
@@ -45,6 +64,9 @@ impl Report {
         match self.state {
             Phase::Stopped => "not running".to_owned(),
             Phase::Offline => "OFFLINE; changes are synced once the server is reachable".to_owned(),
+            Phase::Scanning | Phase::Syncing if self.awaits_program() && self.bytes_done == 0 => {
+                self.awaited().unwrap_or_default()
+            }
             Phase::Scanning => "scanning".to_owned(),
             Phase::Syncing => format!("syncing {} of {}", BinaryBytes(self.bytes_done), BinaryBytes(self.bytes_total)),
             Phase::Incomplete => "NOT UP TO DATE".to_owned(),
@@ -86,19 +108,35 @@ impl Report {
             Direction::SendOnly => vec!["send-only: remote changes stay there".to_owned()],
             Direction::ReceiveOnly => vec!["receive-only: local changes stay here".to_owned()],
         };
+        lines.extend(self.no_delete.then(|| "no-delete: the server keeps what is deleted here".to_owned()));
         lines.extend(self.only.iter().map(|path| format!("only: {path}")));
         lines.extend((self.bwlimit != Rate::default()).then(|| format!("bwlimit: {}", self.bwlimit)));
         lines.extend(self.list_lines("ignored", &self.ignored));
+        lines.extend(self.list_lines("deleted only here", &self.freed));
         lines.extend(self.speed.iter().flat_map(|speed| speed.lines(self.bwlimit)));
         lines
     }
 
     fn list_lines(&self, title: &str, list: &List) -> Vec<String> {
-        let line = |Line { path, reason, .. }: &Line| {
-            let is_shown = reason.is_empty() || self.questions.iter().any(|it| reason.starts_with(&it.reason));
-            if is_shown { format!("  {path}") } else { format!("  {path}: {reason}") }
+        let line = |line: &Line| match line.question {
+            // The question has the reason.
+            Some(_) => format!("  {}", line.path),
+            None => format!("  {line}"),
         };
         let title = (list.count > 0).then(|| format!("{title}: {}", list.count));
         title.into_iter().chain(list.items.iter().map(line)).collect()
+    }
+}
+
+impl fmt::Display for Line {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.path)?;
+        if !self.reason.is_empty() {
+            write!(out, ": {}", self.reason)?;
+        }
+        if let Some(program) = &self.program {
+            write!(out, " ({program})")?;
+        }
+        Ok(())
     }
 }

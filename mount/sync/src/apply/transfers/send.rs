@@ -59,7 +59,7 @@ impl Transfer for Sending {
         let uploaded = uploader.send(&self.target, self.key, source, next, context.allowance, context.progress).await?;
         let (local, blocks) = reader.finish()?;
         let index_digest = Index::digest_of(context.disk, &self.path, local);
-        let content = Content { blocks, extents: uploaded.extents().to_vec(), sketch, index_digest };
+        let content = Content { blocks, extents: uploaded.extents().to_vec(), entries: None, sketch, index_digest };
         if self.key.is_some() {
             // The round flushes the file too, and should not have to wait.
             file.sync_data()?;

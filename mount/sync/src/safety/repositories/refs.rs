@@ -3,13 +3,16 @@
 //! A ref is a loose file, or else an entry of `packed-refs`. Sync merges the loose files like any others. This module
 //! merges the entries, and gives each new value that loses a ref of its own.
 
+mod stashes;
+
 use super::{Repairs, Repositories};
-use crate::local::git::{Kind, MAX_MERGED_BYTES, reflog};
+use crate::local::git::{Kind, MAX_MERGED_BYTES, lists, reflog};
 use crate::local::{conflict, disk};
-use crate::model::{Base, Content, Item, Node, RelPath, Side, Sides, Stamp, hash};
+use crate::model::{Base, Content, FileId, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::plan::{Action, Step};
 use crate::state::Update;
 use anyhow::{Context, Result, ensure};
+use stashes::Stashes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;
 use std::io::Read;
@@ -59,7 +62,8 @@ pub async fn merge(
     let mut merge = Merge { view, repository, actions, repairs, packed: Sides::default(), base_side: None };
     merge.rescue_detached_heads().await?;
     if Side::BOTH.into_iter().all(|side| items.iter().any(|item| has_changed(item, side))) {
-        merge.merge_packed().await?;
+        let stashes = stashes::merge(&mut merge).await?;
+        merge.merge_packed(stashes).await?;
     }
     Ok(())
 }
@@ -80,7 +84,7 @@ impl Merge<'_> {
         Ok(())
     }
 
-    async fn merge_packed(&mut self) -> Result<()> {
+    async fn merge_packed(&mut self, stashes: Stashes) -> Result<()> {
         let Repositories { items, disk, remote } = *self.view;
         let file = self.repository.join(PACKED_REFS);
         let texts =
@@ -94,13 +98,19 @@ impl Merge<'_> {
         let source = if step == Some(Step::Copy(Side::Remote)) { Side::Local } else { Side::Remote };
         let mut merged = self.packed[source].clone();
         let names = self.packed.local.keys().chain(self.packed.remote.keys()).cloned();
-        for name in BTreeSet::from_iter(names.chain([RelPath::new(STASH)])) {
+        let stash = RelPath::new(STASH);
+        let mut names = BTreeSet::from_iter(names.chain([stash.clone()]));
+        if stashes != Stashes::NoneDropped {
+            names.remove(&stash);
+        }
+        let has_lost_stash = stashes == Stashes::NoneLeft && merged.remove(&stash).is_some();
+        for name in names {
             if let Some(winner) = self.merge_ref(&name).await? {
                 merged.remove(&name);
                 merged.extend(self.packed[winner].get(&name).map(|id| (name, id.clone())));
             }
         }
-        if matches!(step, Some(Step::Compare | Step::Copy(_))) && merged != self.packed[source] {
+        if has_lost_stash || matches!(step, Some(Step::Compare | Step::Copy(_))) && merged != self.packed[source] {
             self.write_packed(&file, &merged)?;
         } else if step == Some(Step::Compare) && texts.local != texts.remote {
             self.accept(&file, items[&file].now, Side::Remote);
@@ -190,12 +200,14 @@ impl Merge<'_> {
     }
 
     fn is_synced_entry(&self, name: &RelPath, side: Side) -> bool {
-        // If both sides have rewritten `packed-refs`, only the reflog tells a deleted ref from a new one.
-        let log = self.view.items.get(&self.log_of(name)).filter(|_| self.base_side.is_none());
-        let reference = self.packed[self.base_side.unwrap_or(side.other())].get(name);
-        self.packed[side].get(name) == reference
-            || reference.is_none()
-                && log.is_some_and(|log| log.is_unchanged(side) && loose(log, side.other()).is_none())
+        let entry = self.packed[side].get(name);
+        if let Some(base_side) = self.base_side {
+            return entry == self.packed[base_side].get(name);
+        }
+        let base = self.view.items.get(&self.repository.join(PACKED_REFS)).and_then(|item| item.base.as_ref());
+        let synced = base.and_then(|base| base.content.entries.as_ref());
+        entry == self.packed[side.other()].get(name)
+            || synced.is_some_and(|synced| lists::had_ref(synced, name, entry.map(Vec::as_slice)))
     }
 
     /// Whether the reflogs show that the ref has moved on from the side's entry.
@@ -219,18 +231,51 @@ impl Merge<'_> {
     }
 
     fn write_packed(&mut self, file: &RelPath, refs: &Refs) -> Result<()> {
-        let (disk, now) = (self.view.disk, self.view.items[file].now);
         let entries = refs.iter().flat_map(|(name, id)| [&id[..], b" ", name.bytes(), b"\n"].concat());
+        self.write(file, &[PACKED_HEADER, &Vec::from_iter(entries)].concat())
+    }
+
+    /// Replaces the local file, which then replaces the remote one.
+    fn write(&mut self, file: &RelPath, content: &[u8]) -> Result<()> {
+        let disk = self.view.disk;
+        let now = self.nodes(file);
         let staged = disk.stage();
-        std::fs::write(&staged.0, [PACKED_HEADER, &Vec::from_iter(entries)].concat())?;
+        std::fs::write(&staged.0, content)?;
         if let Some(old) = now.local.or(now.remote) {
             std::fs::set_permissions(&staged.0, Permissions::from_mode(old.mode))?;
         }
         disk.flush(&BTreeSet::from([staged.0.clone()]))?;
         disk.install(&staged, file, now.local)?;
-        disk.flush(&BTreeSet::from([disk.join(self.repository)]))?;
-        self.accept(file, Sides { local: Some(disk::stat(&disk.join(file))?), ..now }, Side::Local);
+        disk.flush(&BTreeSet::from([disk.join(&file.parent())]))?;
+        if self.view.items.get(file).is_some_and(|item| item.now.remote.is_none()) {
+            // With its base, the file could count as unchanged, and be deleted.
+            self.replan(file, Some(Update::Remove(file.clone())));
+        } else {
+            self.accept(file, Sides { local: Some(disk::stat(&disk.join(file))?), ..now }, Side::Local);
+        }
         Ok(())
+    }
+
+    /// Deletes the local file, and then the remote one.
+    fn remove(&mut self, file: &RelPath) -> Result<()> {
+        let now = self.nodes(file);
+        if let Some(local) = now.local {
+            self.view.disk.remove(file, local)?;
+        }
+        let correction = now.remote.map(|remote| {
+            let nodes = Sides { local: Node { id: FileId::NONE, ..remote }, remote };
+            Update::Set(file.clone(), Box::new(Base { nodes, content: Content::default() }))
+        });
+        self.replan(file, correction);
+        Ok(())
+    }
+
+    /// The remote node of a file without an item is unknown, but unchanged.
+    fn nodes(&self, file: &RelPath) -> Sides<Option<Node>> {
+        match self.view.items.get(file) {
+            Some(item) => item.now,
+            None => Sides { local: disk::stat(&self.view.disk.join(file)).ok(), remote: None },
+        }
     }
 
     /// Records one side's file as an edit of the other's. Its copy may have to wait for objects, and so for later rounds.

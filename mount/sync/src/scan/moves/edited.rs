@@ -56,6 +56,8 @@ impl Finder<'_> {
                     moves.push(Move { side: Side::Local, key, from, to });
                 }
                 Some(_) => {}
+                // A wrong guess would take the old name from the server.
+                None if self.pairing.choices.no_delete => {}
                 // A guess must not overwrite a file that may have gone where it is not uploaded.
                 None => missing.extend((!items[&from].decided.facts().has_unsynced_namesake).then_some(from)),
             }

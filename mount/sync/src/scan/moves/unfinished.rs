@@ -51,6 +51,8 @@ impl Unfinished {
                 Some(target) if target.frozen == Some(Side::Remote) && has_fault(Fault::ReadOnlyMoveDeletes) => {}
                 // The revert discards the target, so the source has to return.
                 Some(target) if target.reverts && is_stuck(items, to) => _ = reverted.insert(from.clone()),
+                // The server keeps the old name in any case.
+                _ if is_stuck(items, to) && items.get(from).is_some_and(|it| it.decided.facts().keeps_remote) => {}
                 _ if is_stuck(items, to) => _ = stuck.insert(from.clone()),
                 _ if is_in_the_way(from) && is_in_the_way(to) => {}
                 _ => _ = items.entry(from.clone()).and_modify(|source| source.is_elsewhere = true),

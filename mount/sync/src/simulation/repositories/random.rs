@@ -141,6 +141,7 @@ impl Expected {
             let found = view.section(name);
             assert_eq!(ids.iter().find(|id| !found.contains_key(*id)), None, "a {name} is unreachable");
         }
+        assert_eq!(view.section("stash").into_keys().find(|id| !self.stashes.contains(id)), None, "a stash is back");
         assert_eq!(view.section("tree"), self.work_trees[machine]);
         let is_contested = |name: &String| self.changed.iter().all(|changed| changed.contains(name));
         let refs = view.section("ref");
