@@ -76,6 +76,11 @@ impl User {
         folders.iter().for_each(|folder| drop(self.kfs(&format!("sync {folder} --once")).finish().unwrap()));
     }
 
+    /// Syncs a folder that ends with a question.
+    fn sync_with_question(&self, folder: &str) {
+        self.fails(&format!("sync {folder} --once"), "sync waits for your answer");
+    }
+
     fn output(&self, words: &str) -> String {
         self.kfs(words).finish().unwrap().text()
     }

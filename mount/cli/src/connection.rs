@@ -33,7 +33,7 @@ pub fn upload(
     location: Location,
     work: impl AsyncFnOnce(&Remote, &Uploaders, &[OsString]) -> Result<()>,
 ) -> Result<()> {
-    let sync = crate::sync::stopped::catch_up(location.folder_sync(), &location);
+    let sync = crate::sync::stopped::catch_up(location.folder_sync(), &location)?;
     let uploaders = Uploaders::default();
     let mut clients = Vec::new();
     let work = async |home: &Remote, paths: &[OsString]| {

@@ -68,7 +68,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
             let location = Location::for_history(&args.access, from_ref(&args.path))?;
             let mut sync = location.nearest_folder_sync();
             if args.to.is_none() {
-                sync = crate::sync::stopped::catch_up(sync, &location);
+                sync = crate::sync::stopped::catch_up(sync, &location)?;
             }
             connection::read(location, async |home, paths| {
                 args.path.clone_from(&paths[0]);

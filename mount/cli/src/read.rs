@@ -102,7 +102,7 @@ impl View {
     ) -> anyhow::Result<()> {
         let mut sync = location.folder_sync();
         if self.at.is_none() {
-            sync = crate::sync::stopped::catch_up(sync, &location);
+            sync = crate::sync::stopped::catch_up(sync, &location)?;
         }
         connection::read(location, async |home, paths| {
             if self.at.is_none() {

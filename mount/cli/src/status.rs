@@ -118,11 +118,11 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     failed.map_or(Ok(()), Err)
 }
 
-/// The synced folder of a path that is missing, or is a symlink that leads out of it.
+/// The synced folder of a path that is missing, or that a symlink leads out of it.
 fn folder_above(path: &Path) -> Option<Origin> {
-    path.file_name()?;
     let path = std::path::absolute(path).ok()?;
-    let origin = path.ancestors().skip(1).find_map(|above| Origin::containing(above).ok())??;
+    let mut parents = path.ancestors().take_while(|path| path.file_name().is_some()).filter_map(Path::parent);
+    let origin = parents.find_map(|above| Origin::containing(above).ok()?)?;
     matches!(origin, Origin::Folder { .. }).then_some(origin)
 }
 

@@ -29,6 +29,10 @@ use waits::Waits;
 /// How long a flush may outlast its timeout to end its session.
 const LOGOUT_TIME: Duration = Duration::from_secs(2);
 
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted")]
+struct Interrupted;
+
 #[derive(clap::Args, Default)]
 #[command(group(clap::ArgGroup::new("answer").args(["allow_deletes", "undo_deletes", "allow_uploads"]).multiple(true)))]
 pub(super) struct SyncArgs {
@@ -93,7 +97,7 @@ struct ChoiceArgs {
     /// Keep on the server what is deleted in DIR, and do not download it again. DIR remembers it.
     #[arg(long)]
     no_delete: bool,
-    /// End --no-delete. What was deleted in DIR meanwhile comes back.
+    /// End --no-delete. Unless DIR only sends, what was deleted in it meanwhile comes back.
     #[arg(long, conflicts_with = "no_delete")]
     pass_deletes: bool,
     /// Obey .gitignore files too, on every machine. It creates .kfsignore-git in DIR and in each project. DIR remembers it.
@@ -136,7 +140,12 @@ pub(super) fn pair(dir: PathBuf, remote: OsString, yes: bool) -> Result<()> {
 
 /// `kfs sync DIR --once`, except that a withheld file is no failure.
 pub(super) fn once(dir: PathBuf) -> Result<()> {
-    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Goal::NothingStuck, None)
+    once_until(dir, None)
+}
+
+/// With a deadline, the caller has the folder's turn.
+fn once_until(dir: PathBuf, deadline: Option<Instant>) -> Result<()> {
+    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Goal::NothingStuck, deadline)
 }
 
 /// `kfs flush` for a folder. If its sync is not running, this syncs it.
@@ -279,6 +288,7 @@ fn sync(args: &SyncArgs, goal: Goal, flush_deadline: Option<Instant>) -> Result<
         result
     });
     runtime.shutdown_background();
+    monitor.stop_serving();
     result?;
     if args.once && !args.dry_run {
         judge(&monitor, goal).map_err(|why| anyhow!(why))?;
@@ -303,19 +313,22 @@ pub(super) fn resolve(dir: &Path) -> Result<PathBuf> {
     Ok(dir.ancestors().find_map(real).unwrap_or_else(|| dir.clone()))
 }
 
-/// Makes a path in the folder relative to it. A final symlink counts as a file of the folder.
+/// Makes a path in the folder relative to it. It follows no symlink that is its last name, or leads out of the folder.
 pub(super) fn path_in(dir: &Path, path: &Path) -> Result<PathBuf> {
     let dir = resolve(dir)?;
     let path = std::path::absolute(path)?;
     let mut real = resolve(&path)?;
-    if let Some((parent, name)) = path.parent().zip(path.file_name())
-        && resolve(parent)?.starts_with(&dir)
-    {
-        real = resolve(parent)?.join(name);
+    for above in path.ancestors().skip(1).take_while(|_| path.file_name().is_some()) {
+        let rest = path.strip_prefix(above)?;
+        let above = resolve(above)?;
+        if above.starts_with(&dir) && !rest.iter().any(|name| name == "..") {
+            real = above.join(rest);
+            break;
+        }
     }
     Ok(real.strip_prefix(&dir).unwrap_or(Path::new("")).to_owned())
 }
 
 fn interrupted(options: &Options) -> Result<()> {
-    if options.keeps_running() { Ok(()) } else { bail!("interrupted") }
+    if options.keeps_running() { Ok(()) } else { bail!(Interrupted) }
 }

@@ -91,11 +91,11 @@ pub fn plan(items: &Items) -> Plan {
             _ if is_deferred => (None, Fate::Undecided),
             (Some(Step::Delete(Side::Remote)), fate) if item.is_elsewhere => (None, fate.max(Fate::Undecided)),
             (Some(Step::Delete(Side::Remote)), fate) if keeps_remote(item) => {
-                if item.now.local.is_some() && !item.decided.facts().is_linked_back {
-                    (Some(Step::MoveAside), fate)
-                } else {
+                if item.is_vacant() {
                     freed.insert(path.clone());
                     (None, fate)
+                } else {
+                    (Some(Step::MoveAside), fate)
                 }
             }
             (Some(Step::Delete(Side::Local)), Fate::Gone) if item.covers_files => (None, Fate::Kept),

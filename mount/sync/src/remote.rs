@@ -30,7 +30,7 @@ use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
@@ -58,6 +58,7 @@ pub struct Namespaces {
     /// The user's shares, as last requested.
     listed: Vec<ShareInfo>,
     remote_root: OsString,
+    is_whole_home: bool,
     tag: String,
     /// `None` if sync follows no changes.
     events: Option<Arc<Events>>,
@@ -109,6 +110,7 @@ impl Namespaces {
             has_new_entrance: false,
             listed: Vec::new(),
             remote_root: pairing.remote.clone(),
+            is_whole_home: pairing.is_whole_home(),
             tag: pairing.tag.clone(),
             events,
         })
@@ -135,7 +137,7 @@ impl Namespaces {
     /// Updates the user's roles, and leaves the shares that are no longer accessible. No scan may be in use.
     pub async fn refresh(&mut self) -> Result<()> {
         self.listed.clear();
-        if self.is_whole_home() || self.all().any(|namespace| namespace.client.namespace().is_share()) {
+        if self.is_whole_home || self.all().any(|namespace| namespace.client.namespace().is_share()) {
             self.listed = self.home().shares().await?;
         }
         let role = |id| self.listed.iter().find(|share| share.namespace == id && own_suspension(share).is_none())?.role;
@@ -148,7 +150,7 @@ impl Namespaces {
 
     /// The paths of the shares that a sync of `/` does not include, although its user may expect that.
     pub fn other_shares(&self) -> Vec<RelPath> {
-        if !self.is_whole_home() {
+        if !self.is_whole_home {
             return Vec::new();
         }
         let is_included = |share: &ShareInfo| {
@@ -156,10 +158,6 @@ impl Namespaces {
         };
         let others = self.listed.iter().filter(|share| is_visible(share) && !is_included(share));
         others.map(|share| RelPath::new(&share_path(share))).collect()
-    }
-
-    fn is_whole_home(&self) -> bool {
-        Path::new(&self.remote_root).components().all(|part| matches!(part, Component::RootDir | Component::CurDir))
     }
 
     /// Whether a directory above the folder's has git's marker.

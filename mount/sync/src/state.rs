@@ -81,6 +81,8 @@ pub enum Note {
     WithheldCauses = 21,
     ShareKeys = 31,
     Bookmark = 32,
+    LocalRefills = 33,
+    RemoteRefills = 34,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.
@@ -278,6 +280,20 @@ impl Snapshot {
 
     pub fn pause(&self, path: &RelPath) -> Result<Option<Pause>> {
         self.pauses.get(&key(path)[..])?.map(|row| proto::msgpack::decode(row.value()).context(DAMAGED)).transpose()
+    }
+
+    pub fn paused_below(&self, dir: &RelPath, pause: Pause) -> Result<Vec<RelPath>> {
+        let mut paths = Vec::new();
+        for separator in [0, b'/'] {
+            let [start, end] = bounds(dir, separator);
+            for row in self.pauses.range(&start[..]..&end[..])? {
+                let (key, value) = row?;
+                if proto::msgpack::decode::<Pause>(value.value()).context(DAMAGED)? == pause {
+                    paths.push(path_of(key.value()));
+                }
+            }
+        }
+        Ok(paths)
     }
 
     pub fn children(&self, dir: &RelPath) -> Result<Vec<(RelPath, Box<Base>)>> {

@@ -189,6 +189,7 @@ pub fn read(dir: &Path) -> Result<Option<Report>> {
             let mute = || format!("the sync of {} does not respond; continue or restart it", shown(&dir));
             let mut report = report.with_context(mute)?;
             report.name_writers(&dir);
+            report.questions.iter_mut().for_each(Question::add_topic);
             report
         }
     }))
@@ -342,6 +343,12 @@ impl Monitor {
         if let Some(problem) = problem.filter(|problem| Some(problem) != earlier.as_ref()) {
             self.reporter.notice(format!("{problem}; sync keeps trying"));
         }
+    }
+
+    /// Makes the folder count as stopped while this process goes on.
+    pub fn stop_serving(&self) {
+        let server = lock(&self.live).server.take();
+        drop(server);
     }
 
     pub fn set_client(&self, client: Client) {

@@ -84,6 +84,7 @@ fn a_command_syncs_a_stopped_folder_only_for_unsent_changes_of_its_paths() {
     user.sh("echo new >a/file");
     user.in_folder(r#"test "$(kfs cat same 2>&1)" = old; says 'not running' kfs cp file copy --dry-run"#);
     assert_eq!(user.output("cat /s/file"), "old\n");
+    user.in_folder("rm same; says 'not running' kfs get same ..; grep old ../same");
     user.in_folder(r#"said=$(kfs cp file copy 2>&1); test -z "$said""#);
     assert_eq!(user.output("cat /s/copy"), "new\n");
 }
@@ -104,13 +105,13 @@ fn once_fails_like_a_flush_while_a_file_is_withheld() {
 #[test]
 fn a_folder_remembers_no_delete_until_it_passes_deletes_again() {
     let user = User::add(shared(), "agree-no-delete");
-    user.sh("mkdir a; touch a/{1,2}");
+    user.sh("mkdir -p a/d; touch a/{1,d/2}");
     user.output("sync a --once --init /s --no-delete");
-    user.sh("rm a/*");
-    user.in_folder("kfs flush .; says 'no-delete keeps it' kfs status 1; test ! -e 1");
-    assert_eq!(user.output("ls /s"), "1\n2\n");
-    user.in_folder("kfs sync . --once --pass-deletes; rm 1; kfs flush .");
-    assert_eq!(user.output("ls /s"), "2\n");
+    user.sh("rm a/1; mv a/d .; ln -s ../d a/d");
+    user.in_folder("kfs flush .; for path in 1 d/2; do says 'no-delete keeps it' kfs status $path; done; test ! -e 1");
+    assert_eq!(user.output("ls /s"), "1\nd\n");
+    user.in_folder("rm d; kfs sync . --once --pass-deletes; test -e d/2; rm 1; kfs flush .");
+    assert_eq!(user.output("ls /s"), "d\n");
 }
 
 #[test]

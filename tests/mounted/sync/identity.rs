@@ -43,7 +43,8 @@ fn a_share_stays_one_through_a_swap_and_the_loss_of_its_link() {
 fn a_directory_that_takes_the_name_of_a_share_is_published_only_on_request() {
     let (owner, member, share) = with_share("sync-replaced");
     owner.sh("mv a/team old; cp -a old a/team; touch a/team/diary");
-    owner.sync(&["a", "a"]);
+    owner.sync_with_question("a");
+    owner.sync_with_question("a");
     assert_eq!(owner.status("a")["skipped"]["items"][0]["path"], "team");
     assert_eq!(member.output(&format!("ls {share}")), "1\n2\n");
     owner.output("sync a --once --allow-uploads");
@@ -125,10 +126,10 @@ fn unsynced_targets_neither_delete_nor_publish() {
     user.output("sync a --once --init /s --only work");
     for script in ["mv a/work/file a/work/file.bak", "echo saved >new; mv new a/work/file.bak"] {
         user.sh(script);
-        user.sync(&["a"]);
+        user.sync_with_question("a");
     }
     user.output("mv /s/work /s/private");
-    user.sync(&["a"]);
+    user.sync_with_question("a");
     assert_eq!(user.output("ls /s/private"), "file\n");
 }
 
@@ -136,9 +137,11 @@ fn unsynced_targets_neither_delete_nor_publish() {
 fn a_remote_move_into_the_selection_uploads_no_unselected_file() {
     let user = User::add(shared(), "sync-inward");
     user.sh("mkdir -p a/{x/chosen,y}; touch a/x/{chosen/file,private}");
-    for command in ["sync a --once --init /s --only x/chosen --only y", "mv /s/x /s/y/x", "sync a --once"] {
+    for command in ["sync a --once --init /s --only x/chosen --only y", "mv /s/x /s/y/x"] {
         user.output(command);
     }
+    user.sync_with_question("a");
+    assert_eq!(user.status("a")["questions"][0]["kind"], "unselected");
     assert_eq!(user.output("ls /s/y/x"), "chosen\n");
     assert_eq!(user.status("a")["skipped"]["items"][0]["path"], "y/x/private");
 }

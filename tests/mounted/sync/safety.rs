@@ -76,7 +76,7 @@ fn ignored_files_stay_local_when_another_machine_moves_their_directory() {
     user.pair(&["a", "b"]);
     for rename in ["mv /s/site /s/old", "mv /s/old /s/older"] {
         user.output(rename);
-        user.sync(&["b"]);
+        user.sync_with_question("b");
     }
     assert_eq!(user.output("ls /s/older"), "page\n");
     assert_eq!(user.status("b")["skipped"]["items"][0]["path"], "older/key");
@@ -149,11 +149,11 @@ fn newly_ignored_and_unselected_files_stay_local_when_they_lose_their_rule() {
     user.sh("mkdir -p a/{d,app}; echo .env >a/.kfsignore; echo old | tee a/d/db a/app/{.env,code}");
     user.pair(&["a"]);
     user.sh("echo /d/db >>a/.kfsignore; echo secret >a/d/db");
-    for command in
-        ["mv /s/d /s/e", "sync a --once", "rm /s/.kfsignore", "sync a --once --only e", "sync a --once --only ."]
-    {
-        user.output(command);
-    }
+    user.output("mv /s/d /s/e");
+    user.sync_with_question("a");
+    user.output("rm /s/.kfsignore");
+    user.sync_with_question("a --only e");
+    user.sync_with_question("a --only .");
     assert_eq!(user.output("get /s/e/db -") + &user.output("ls /s/app"), "old\ncode\n");
 }
 
@@ -163,6 +163,6 @@ fn a_remote_edit_of_the_rules_uploads_no_ignored_file() {
     user.sh("mkdir a; echo key | tee a/{.kfsignore,key}");
     user.pair(&["a"]);
     user.kfs("put - /s/.kfsignore").input("other\n").finish().unwrap();
-    user.sync(&["a"]);
+    user.sync_with_question("a");
     assert_eq!(user.sh("cat a/.kfsignore") + &user.output("ls /s"), "other\n.kfsignore\n");
 }

@@ -10,7 +10,6 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 const NOTICE_AFTER: Duration = Duration::from_secs(2);
 
 /// Waits for the sync of the folder that a command runs in. The methods take remote paths, and ignore those that do not
@@ -25,6 +24,8 @@ pub struct FolderSync {
 }
 
 impl FolderSync {
+    pub const TIMEOUT: Duration = Duration::from_secs(30);
+
     pub(super) fn of(origin: Option<&Origin>) -> FolderSync {
         let Some(Origin::Folder { dir, pairing }) = origin else { return FolderSync::default() };
         FolderSync { dir: dir.clone(), remote_root: Some(from_root(&pairing.remote)), has_sent_all: false }
@@ -97,11 +98,11 @@ impl FolderSync {
         if self.has_sent_all {
             return Ok(Lag::of_last_run(&dir, &paths));
         }
-        let mut waiting = tokio::task::spawn_blocking(move || commands::wait(&dir, &paths, TIMEOUT));
+        let mut waiting = tokio::task::spawn_blocking(move || commands::wait(&dir, &paths, Self::TIMEOUT));
         if let Ok(lag) = tokio::time::timeout(NOTICE_AFTER, &mut waiting).await {
             return Ok(lag?);
         }
-        reporter.notice(format!("waiting up to {} s for the sync of {}", TIMEOUT.as_secs(), shown(&self.dir)));
+        reporter.notice(format!("waiting up to {} s for the sync of {}", Self::TIMEOUT.as_secs(), shown(&self.dir)));
         Ok(waiting.await?)
     }
 

@@ -1,32 +1,46 @@
 //! What other commands need from a folder whose sync may be stopped.
 
+use super::Interrupted;
 use super::turn::Turn;
 use crate::location::{FolderSync, Location};
 use anyhow::Result;
 use kfs_base::escape::shown;
-use kfs_sync::status::path::{self, PathStatus};
+use kfs_sync::status::path::{self, PathStatus, Unsent};
 use kfs_sync::status::{Report, is_running};
-use std::path::{Path, PathBuf};
+use kfs_sync::{Direction, Pairing};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// A flush that has the turn serves requests long before this.
+/// Whoever has the turn serves requests long before this.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Syncs a stopped folder once, if the command's paths have changes that the server lacks.
-pub fn catch_up(sync: FolderSync, location: &Location) -> FolderSync {
+pub fn catch_up(sync: FolderSync, location: &Location) -> Result<FolderSync> {
     let paths = sync.local(location.paths());
-    let Some(dir) = sync.stopped_folder() else { return sync };
-    if has_sent_all(&dir, &paths) {
-        return sync.having_sent_all(true);
+    let Some(dir) = sync.stopped_folder().filter(|_| !paths.is_empty()) else { return Ok(sync) };
+    let Some(_turn) = keep_stopped(&dir)? else { return Ok(sync) };
+    // If this fails, a sync finds the cause.
+    let unsent = || path::unsent(&dir, &paths).unwrap_or(Unsent::Changes);
+    let should_sync = match unsent() {
+        Unsent::Nothing => return Ok(sync.having_sent_all(true)),
+        Unsent::Changes => true,
+        // A read may be meant to get the deleted files back.
+        Unsent::Deletions => location.intent().is_change(),
+    };
+    let only_receives = Pairing::load(&dir)?.is_some_and(|pairing| pairing.choices.direction == Direction::ReceiveOnly);
+    if !should_sync || only_receives || location.is_preview() {
+        return Ok(sync);
     }
-    if location.is_preview() {
-        return sync;
+    let deadline = Instant::now() + FolderSync::TIMEOUT;
+    match super::once_until(dir.clone(), Some(deadline)) {
+        Err(error) if error.is::<Interrupted>() => return Err(error),
+        // The command may be the remedy, such as a deletion that frees the quota.
+        Err(error) if Instant::now() < deadline => {
+            kfs_base::errln!("kfs: warning: cannot sync {}: {error:#}", shown(&dir));
+        }
+        _ => {}
     }
-    // The command may be the remedy, such as a deletion that frees the quota.
-    if let Err(error) = super::once(dir.clone()) {
-        kfs_base::errln!("kfs: warning: cannot sync {}: {error:#}", shown(&dir));
-    }
-    sync.having_sent_all(has_sent_all(&dir, &paths))
+    Ok(sync.having_sent_all(unsent() == Unsent::Nothing))
 }
 
 pub fn path_status(dir: &Path, path: &Path, report: &Report) -> Result<Option<PathStatus>> {
@@ -34,19 +48,12 @@ pub fn path_status(dir: &Path, path: &Path, report: &Report) -> Result<Option<Pa
     path::read(dir, path, report)
 }
 
-/// If that cannot be told, a sync finds the cause.
-fn has_sent_all(dir: &Path, paths: &[PathBuf]) -> bool {
-    if paths.is_empty() {
-        return true;
-    }
-    let Ok(Some(_turn)) = keep_stopped(dir) else { return false };
-    !is_running(dir) && path::has_unsent(dir, paths).is_ok_and(|has_unsent| !has_unsent)
-}
-
 /// Makes a sync that starts now wait, because only one process can open the folder's state. `None` if one runs.
 fn keep_stopped(dir: &Path) -> Result<Option<Turn>> {
     if is_running(dir) {
         return Ok(None);
     }
-    Turn::wait(dir, Some(Instant::now() + TURN_TIMEOUT)).map(Some)
+    let turn = Turn::wait(dir, Some(Instant::now() + TURN_TIMEOUT));
+    // A sync or flush may have started during the wait.
+    if is_running(dir) { Ok(None) } else { turn.map(Some) }
 }

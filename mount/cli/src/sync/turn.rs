@@ -29,7 +29,7 @@ impl Turn {
             let now = Instant::now();
             ensure!(deadline.is_none_or(|end| now < end), "timed out while another flush is running; raise --timeout");
             if notice_at.take_if(|at| now >= *at).is_some() {
-                kfs_base::errln!("kfs: waiting for a `kfs flush` of {} to end", shown(dir));
+                kfs_base::errln!("kfs: waiting for a `kfs flush` or another command to finish syncing {}", shown(dir));
             }
             std::thread::sleep(POLL);
         }

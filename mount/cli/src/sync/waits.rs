@@ -17,7 +17,7 @@ impl Waits {
     pub fn tell(&mut self, report: &Report) {
         if let Some(text) = report.awaited()
             && (report.awaits_program() || stderr().is_terminal())
-            && self.0.as_ref() != Some(&text)
+            && !self.0.as_ref().is_some_and(|last| last.starts_with(&text))
         {
             kfs_base::errln!("kfs: {text}");
             self.0 = Some(text);

@@ -52,6 +52,8 @@ pub struct Facts {
     pub is_own_file: bool,
     /// kfs keeps its own files below it, and the server has a file there.
     pub blocks_own_files: bool,
+    /// On the server, it would be a private `/Shared`.
+    pub hides_shares: bool,
     pub is_mountpoint: bool,
     /// It is a socket, fifo or device.
     pub is_special: bool,

@@ -145,6 +145,8 @@ pub struct Item {
     pub pause: Option<Pause>,
     /// kfs's own files belong below this path, so a local rename would uncover or replace them.
     pub holds_own_files: bool,
+    /// The server keeps files of an earlier local directory in it, which must not follow this one's rename.
+    pub has_earlier_content: bool,
     /// The directory has moved, and its content is scanned only after the rename.
     pub is_pruned: bool,
     /// The local node is at another path, where the server does not have it yet.
@@ -372,6 +374,12 @@ impl Item {
             Side::Remote => (before.id, before.stamp) == (now.id, now.stamp),
         };
         before.kind == now.kind && (now.is_dir() || has_same_content)
+    }
+
+    /// Whether the local content has gone from its path, and at most a symlink stands in for it.
+    pub fn is_vacant(&self) -> bool {
+        let was_dir = self.before(Side::Local).is_some_and(|node| node.is_dir());
+        self.decided.facts().is_linked_back || self.now.local.is_none_or(|now| was_dir && now.kind == FileKind::Symlink)
     }
 
     /// Whether the local side has something new to send.

@@ -15,6 +15,7 @@ const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, RESTORE_PREFIX, MOVED_PR
 const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 const LOCK_SUFFIX: &[u8] = b".lock";
 const GIT_PARTS: [&str; 4] = ["objects", "refs", "packed-refs", "HEAD"];
+const GIT_STORES: [&str; 3] = ["objects", "lfs", "annex"];
 const BUILD_DIRS: [&str; 16] = [
     "build",
     "_build",
@@ -96,6 +97,12 @@ pub fn is_git_metadata(path: &RelPath, exists: impl Fn(&RelPath) -> bool) -> boo
     let is_repository =
         |dir: RelPath| ["HEAD", "refs", "objects/pack"].iter().all(|part| exists(&dir.join(part.as_bytes())));
     path.ancestry().map(|path| path.parent()).any(is_repository)
+}
+
+/// Whether a path in a repository holds versions of files, rather than the repository's current state.
+pub fn is_git_content(path: &RelPath) -> bool {
+    path.ancestry().any(|part| GIT_STORES.iter().any(|name| name.as_bytes() == part.name()))
+        && database_of(path).is_none()
 }
 
 pub fn journals_of(database: &RelPath) -> [RelPath; 3] {

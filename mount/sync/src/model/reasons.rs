@@ -21,6 +21,7 @@ pub enum Reason {
     BlocksOwnFiles,
     OwnFile,
     Paired,
+    HidesShares,
     Mountpoint,
     Special,
     TooLarge,
@@ -58,6 +59,7 @@ impl Reason {
             }
             Reason::OwnFile => own_files::REASON,
             Reason::Paired => "it is a share that is paired as a folder of its own",
+            Reason::HidesShares => "it would hide your shares; rename it, and pair a share with a folder of its own",
             Reason::Mountpoint => "it is on another filesystem; sync it as a folder of its own",
             Reason::Special => "it is not a file, directory or symlink",
             Reason::TooLarge => "it is larger than 1 TiB",
@@ -77,6 +79,7 @@ impl Reason {
             | Reason::BlocksOwnFiles
             | Reason::OwnFile
             | Reason::Paired
+            | Reason::HidesShares
             | Reason::Mountpoint
             | Reason::Special
             | Reason::TooLarge => Skip::Excluded,
@@ -96,6 +99,7 @@ impl Reason {
                 | Reason::DuplicateShare
                 | Reason::BlocksOwnFiles
                 | Reason::Paired
+                | Reason::HidesShares
                 | Reason::Mountpoint
                 | Reason::TooLarge
         )

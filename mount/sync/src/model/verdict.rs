@@ -70,6 +70,7 @@ const TABLE: &[Row] = &[
     (|it| it.blocks_own_files, Verdict::Skip(Reason::BlocksOwnFiles)),
     (|it| it.is_own_file, Verdict::Skip(Reason::OwnFile)),
     (|it| it.is_paired, Verdict::Skip(Reason::Paired)),
+    (|it| it.hides_shares, Verdict::Skip(Reason::HidesShares)),
     (|it| it.is_mountpoint, Verdict::Skip(Reason::Mountpoint)),
     (|it| it.is_special, Verdict::Skip(Reason::Special)),
     (|it| it.is_too_large, Verdict::Skip(Reason::TooLarge)),

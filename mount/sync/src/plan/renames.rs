@@ -193,6 +193,7 @@ impl Move<'_> {
         // The link to a read-only share is the user's own.
         (source.frozen != Some(side) || source.is_share())
             && items[self.to].frozen != Some(side)
+            && (side == Side::Local || !source.has_earlier_content)
             && (side == Side::Remote || !source.holds_own_files && !items[self.to].holds_own_files)
             && (side == Side::Local || share(self.from) == share(self.to))
     }

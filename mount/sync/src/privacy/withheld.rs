@@ -84,20 +84,17 @@ impl Withheld {
         path.is_within_any(&self.released)
     }
 
-    pub fn cause(&self, path: &RelPath) -> Cause {
-        self.causes.get(path).copied().unwrap_or_default()
-    }
-
     pub fn set_cause(&mut self, path: &RelPath, cause: Cause) {
         self.causes.insert(path.clone(), cause);
     }
 
-    /// Whether the path is withheld. `items` must have its directory.
-    pub fn contains(&self, path: &RelPath, items: &Items) -> bool {
-        self.names.get(&RelPath::new(path.name())).is_some_and(|dirs| {
-            let here = Dir::at(path.parent(), items);
-            dirs.contains(&here) || dirs.iter().any(|dir| dir.path == here.path || dir.id == here.id)
-        })
+    /// Why the path is withheld, if it is. `items` must have its directory.
+    pub fn cause(&self, path: &RelPath, items: &Items) -> Option<Cause> {
+        let dirs = self.names.get(&RelPath::new(path.name()))?;
+        let here = Dir::at(path.parent(), items);
+        let dir = dirs.get(&here).or_else(|| dirs.iter().find(|dir| dir.path == here.path || dir.id == here.id))?;
+        // After a rename, the record still has the directory's old path.
+        Some(self.causes.get(&dir.path.join(path.name())).copied().unwrap_or_default())
     }
 
     /// Withholds the path. `items` must have its directory.

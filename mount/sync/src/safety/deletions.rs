@@ -4,7 +4,7 @@ mod deliberate;
 mod holds;
 
 use super::checkouts::Checkouts;
-use super::replacements::{Changes, Replacements};
+use super::replacements::{Changes, Holds, Replacements};
 use super::{Deletion, Guard, Paths};
 use crate::events::Events;
 use crate::local::Disk;
@@ -26,12 +26,13 @@ pub struct Deletions {
     checkouts: Checkouts,
     /// By the side that sync changes.
     replacements: Sides<Replacements>,
+    refills: Sides<Stored<Holds>>,
     pub deliberate: Deliberate,
     checkpoints: Stored<Checkpoints>,
     /// When the last full scan began, until the checkpoint has it.
     full_scan_nanos: Option<i64>,
-    /// The files that are held for another reason than their number.
-    reasons: BTreeMap<RelPath, Verdict>,
+    /// The files that are held for another reason than their number, with the path that the question names.
+    reasons: BTreeMap<RelPath, (RelPath, Verdict)>,
     /// The user's answer to all held deletions. It applies until no deletion is pending.
     pub decision: Option<Decision>,
     allows_all: bool,
@@ -49,6 +50,14 @@ impl Deletions {
         // 0.1.3 has asked about these moves. They stay questions.
         let mut watched = Stored::<BTreeSet<RelPath>>::load(state, Note::WatchedMoves)?;
         std::mem::take(&mut *watched).into_iter().for_each(|path| guard.hold_file(path));
+        let refills: Sides<Stored<Holds>> = Sides {
+            local: Stored::load(state, Note::LocalRefills)?,
+            remote: Stored::load(state, Note::RemoteRefills)?,
+        };
+        let replacements = Sides {
+            local: Replacements::new(refills.local.clone()),
+            remote: Replacements::new(refills.remote.clone()),
+        };
         Ok(Deletions {
             guard,
             watched,
@@ -56,7 +65,8 @@ impl Deletions {
             full_scan_nanos: None,
             reasons: BTreeMap::new(),
             checkouts: Checkouts::default(),
-            replacements: Sides::default(),
+            replacements,
+            refills,
             deliberate: Deliberate::default(),
             decision: None,
             allows_all,
@@ -76,7 +86,8 @@ impl Deletions {
         self.reasons.keys().for_each(|path| *explained.entry(holds::hold_of(path, &self.stored)).or_default() += 1);
         let masses = self.holds.iter().filter(move |(hold, files)| Some(*files) > explained.get(*hold));
         let mass = decide(&Facts { is_deleted: true, is_mass_deletion: true, ..Facts::default() });
-        self.reasons.iter().map(|(path, reason)| (path, *reason)).chain(masses.map(move |(hold, _)| (hold, mass)))
+        let named = BTreeMap::from_iter(self.reasons.values().map(|(path, verdict)| (path, *verdict)));
+        named.into_iter().chain(masses.map(move |(hold, _)| (hold, mass)))
     }
 
     /// Takes the user's decision about one hold.
@@ -89,10 +100,7 @@ impl Deletions {
 
     pub fn begin_round(&mut self, scope: &mut Scope) {
         for side in Side::BOTH {
-            self.replacements[side].begin_round(Instant::now());
-            if self.guard.held_files() == 0 {
-                self.replacements[side].forget_hold();
-            }
+            self.replacements[side].begin_round(|path| self.guard.held().contains_key(path), Instant::now());
         }
         if scope.is_everything() {
             self.full_scan_nanos = Some(host::now_nanos() - FINE_TICK_NANOS as i64);
@@ -149,7 +157,7 @@ impl Deletions {
             let verdict = self.verdict(path, items);
             if verdict.question().is_some() {
                 self.guard.hold_file(path.clone());
-                self.reasons.insert(path.clone(), verdict);
+                self.reasons.insert(path.clone(), (link_above(path, items).unwrap_or_else(|| path.clone()), verdict));
             }
         }
         let mut counted = Sides::<Vec<RelPath>>::default();
@@ -170,9 +178,10 @@ impl Deletions {
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());
         for side in Side::BOTH {
-            let mut held = std::mem::take(&mut counted[side]);
-            held.retain(|path| self.guard.held().contains_key(path));
-            self.replacements[side].held(held, total.unwrap_or_default(), Instant::now());
+            let held = self.guard.held();
+            for path in std::mem::take(&mut counted[side]).into_iter().filter(|path| held.contains_key(path)) {
+                self.replacements[side].held(holds::hold_of(&path, held), path, total.unwrap_or(0), host::now_nanos());
+            }
         }
         self.deliberate.confirm(items, &confirmed.iter().filter(|path| admitted.contains(path)).collect());
         self.answers.drop_finished(&self.guard);
@@ -202,6 +211,10 @@ impl Deletions {
             (self.stored, self.holds) = (held.clone(), holds::summarize(held));
         }
         state.change_meta(|meta| meta.held_files = files)?;
+        for side in Side::BOTH {
+            *self.refills[side] = self.replacements[side].holds.clone();
+            self.refills[side].save(state)?;
+        }
         self.watched.save(state)
     }
 
@@ -223,11 +236,10 @@ impl Deletions {
 
     /// The verdict about a planned deletion, however few others there are.
     fn verdict(&self, path: &RelPath, items: &Items) -> Verdict {
-        let is_linked_back = |path: RelPath| items.get(&path).is_some_and(|item| item.decided.facts().is_linked_back);
         decide(&Facts {
             is_deleted: true,
             is_unlinked_share: items[path].is_unlinked(),
-            is_linked_back: path.ancestry().any(is_linked_back),
+            is_linked_back: link_above(path, items).is_some(),
             is_taken_from_share: self.checkouts.has_taken_from_share(path),
             ..items[path].decided.facts()
         })
@@ -238,8 +250,15 @@ impl Deletions {
         let mut changes = Changes { new: Vec::new(), deleted: BTreeSet::new(), total };
         for Action { path, step } in actions {
             let item = &items[path];
-            if *step == Step::Copy(side) && item.base.is_none() && item.now[side].is_none() && !path.is_in_dot_git() {
-                changes.new.push(path);
+            let is_new = match step {
+                Step::Copy(target) => *target == side && item.base.is_none() && item.now[side].is_none(),
+                // A rebuilt file can resemble a held one enough to count as its move.
+                Step::Rename { side: target, from } => *target == Some(side) && self.guard.held().contains_key(from),
+                _ => false,
+            };
+            if is_new && !path.is_in_dot_git() {
+                let written_nanos = item.now[side.other()].and_then(|node| node.ctime_nanos());
+                changes.new.push((path, written_nanos.unwrap_or_else(host::now_nanos)));
             } else if *step == Step::Delete(side)
                 && found.get(path) == Some(&Deletion::File)
                 && !self.reasons.contains_key(path)
@@ -267,6 +286,8 @@ impl Deletions {
                 Deletion::File
             } else if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
                 Deletion::Uncounted
+            } else if link_above(path, items).is_some() && !self.checkouts.has_removed(path) {
+                Deletion::File
             } else if self.checkouts.has_removed(path)
                 && !path.is_within_any(&shares)
                 && !self.checkouts.has_taken_from_share(path)
@@ -286,4 +307,9 @@ impl Deletions {
         }
         found
     }
+}
+
+/// The symlink at or above the path that leads to the missing files.
+fn link_above(path: &RelPath, items: &Items) -> Option<RelPath> {
+    path.ancestry().find(|part| items.get(part).is_some_and(|item| item.decided.facts().is_linked_back))
 }

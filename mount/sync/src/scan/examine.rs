@@ -3,9 +3,13 @@
 use super::{Dir, Entry, Scan};
 use crate::local::git::{self, Index};
 use crate::local::{Disk, hash_blocks, is_open_for_writing, modes};
-use crate::model::{Cause, Direction, Item, Node, Pause, RelPath, Side, Stamp, is_reserved, is_routine};
+use crate::model::{
+    Cause, Direction, Item, Node, Pause, RelPath, Side, Stamp, is_git_content, is_reserved, is_routine,
+};
 use crate::privacy::{Sources, Withheld, follow_links, is_issued_secret, may_upload_tracked};
 use crate::state::{Pairing, Snapshot};
+use anyhow::Result;
+use kfs_engines::remote::place::SHARED;
 use kfs_engines::transfer::attributes::local_mode;
 use proto::message::FileKind;
 use std::io;
@@ -45,9 +49,12 @@ impl Examiner<'_> {
             self.note_departure(&mut item);
         }
         self.note_own_files(&mut item, is_own_file);
+        let is_local_only = item.base.is_none() && item.now.local.is_some() && item.now.remote.is_none();
+        let hides_shares = is_local_only && self.path.bytes() == SHARED.as_bytes() && self.pairing.is_whole_home();
         let nodes = item.now;
         let nodes = || nodes.local.iter().chain(&nodes.remote);
         item.decided.note(|facts| {
+            facts.hides_shares = hides_shares;
             facts.is_mountpoint = is_mountpoint;
             facts.is_special =
                 nodes().any(|node| !matches!(node.kind, FileKind::File | FileKind::Dir | FileKind::Symlink));
@@ -101,9 +108,9 @@ impl Examiner<'_> {
         let Some(local) = item.now.local else { return };
         // A backup that was synced before its original was ignored has never been private.
         let is_synced_backup = || item.base.is_some() && item.pause.is_none() && rules.excludes_original_of(path);
-        let mut withheld = None;
-        if self.withheld.contains(path, &self.found.items) && !is_synced_backup() {
-            withheld = Some(self.withheld.cause(path));
+        let mut withheld = self.withheld.cause(path, &self.found.items);
+        if withheld.is_some() && is_synced_backup() {
+            withheld = None;
         }
         let is_build_output =
             withheld == Some(Cause::RuleEnded) && item.now.remote.is_none() && git::is_build_output(disk, path);
@@ -129,15 +136,27 @@ impl Examiner<'_> {
         let is_link = item.now.local.is_some_and(|now| now.kind == FileKind::Symlink);
         let is_linked_back = is_link && self.leads_to(before);
         // A stale journal or ref on the server would damage its database or repository.
-        let keeps_remote =
-            self.pairing.choices.no_delete && !is_routine(self.path, |other| self.disk.join(other).exists());
-        let is_vacant = item.now.local.is_none() || is_linked_back;
-        let was_freed = item.pause == Some(Pause::Freed) && is_vacant && item.now.remote.is_some();
+        let is_stale = || is_routine(self.path, |other| self.disk.join(other).exists()) && !is_git_content(self.path);
+        let keeps_remote = self.pairing.choices.no_delete && !is_stale();
+        // If the base cannot be read, the rest of the scan fails too.
+        item.has_earlier_content = keeps_remote && before.is_dir() && self.has_earlier_content().unwrap_or(true);
+        item.decided.note(|facts| facts.is_linked_back = is_linked_back);
+        let was_freed = item.pause == Some(Pause::Freed) && item.is_vacant() && item.now.remote.is_some();
         item.decided.note(|facts| {
-            facts.is_linked_back = is_linked_back;
             facts.keeps_remote = keeps_remote;
             facts.was_freed = was_freed;
         });
+    }
+
+    /// Whether something below the directory was freed from an earlier directory of the same path.
+    fn has_earlier_content(&self) -> Result<bool> {
+        let birth = |path: &RelPath| anyhow::Ok(self.base.get(path)?.map_or(0, |base| base.nodes.local.id.birth_nanos));
+        for path in self.base.paused_below(self.path, Pause::Freed)? {
+            if birth(&path)? < birth(&path.parent())? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether the symlink at the path leads to the node that it has replaced, in a place that is not synced.
@@ -148,13 +167,16 @@ impl Examiner<'_> {
             return false;
         }
         let link = disk.join(path);
+        // The target of a dangling link may be on a disk that is not mounted.
+        if !link.exists() {
+            return true;
+        }
         if !old.is_dir() {
             let has_name = link.read_link().is_ok_and(|target| target.file_name() == link.file_name());
             return has_name || link.metadata().is_ok_and(|meta| meta.is_file() && meta.len() == old.size);
         }
         let is_there = |child: &RelPath| disk.join(child).symlink_metadata().is_ok();
-        // The target of a dangling link may be on a disk that is not mounted.
-        !link.exists() || self.base.children(path).map_or(true, |all| all.iter().any(|(child, _)| is_there(child)))
+        self.base.children(path).map_or(true, |all| all.iter().any(|(child, _)| is_there(child)))
     }
 
     /// `has_own_inode` tells that the local file is one of kfs's own, or a copy, whatever its path.

@@ -27,6 +27,14 @@ pub struct Inspected {
     parent: Dir,
 }
 
+/// What sync has yet to send. The greatest counts for several paths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unsent {
+    Nothing,
+    Changes,
+    Deletions,
+}
+
 impl<'a> Inspector<'a> {
     pub fn new(disk: &'a Disk, pairing: &'a Pairing, withheld: &'a mut Withheld, base: &'a Snapshot) -> Inspector<'a> {
         Inspector { disk, pairing, withheld, base, found: Scan::default() }
@@ -48,42 +56,44 @@ impl<'a> Inspector<'a> {
         anyhow::bail!("the folder's top has no verdict")
     }
 
-    /// Whether sync would send something at or below this path.
-    pub fn has_unsent(&mut self, tree: &RelPath) -> Result<bool> {
+    /// What sync would send at or below this path.
+    pub fn unsent(&mut self, tree: &RelPath) -> Result<Unsent> {
         let mut dirs = Vec::new();
+        let mut unsent = Unsent::Nothing;
         if tree.is_root() {
             dirs.push(self.root(&mut Vec::new())?);
         } else {
             let Inspected { path, item, parent, .. } = self.path(tree)?;
-            if self.visit(&parent, path, item, &mut dirs) {
-                return Ok(true);
-            }
+            unsent = self.visit(&parent, path, item, &mut dirs);
         }
-        while let Some(dir) = dirs.pop() {
+        while unsent < Unsent::Deletions
+            && let Some(dir) = dirs.pop()
+        {
             let mut paths = BTreeSet::from_iter(self.base.children(&dir.path)?.into_iter().map(|(path, _)| path));
             for entry in self.disk.join(&dir.path).read_dir()? {
                 paths.insert(dir.path.join(entry?.file_name().as_bytes()));
             }
             for path in paths {
                 let item = self.examine(&dir, &path, false)?;
-                if self.visit(&dir, path, item, &mut dirs) {
-                    return Ok(true);
-                }
+                unsent = unsent.max(self.visit(&dir, path, item, &mut dirs));
             }
         }
-        Ok(false)
+        Ok(unsent)
     }
 
-    /// Returns whether the item has an unsent change. Otherwise, adds a synced directory to `dirs`.
-    fn visit(&mut self, parent: &Dir, path: RelPath, item: Item, dirs: &mut Vec<Dir>) -> bool {
+    /// Adds a directory that has been synced before to `dirs`.
+    fn visit(&mut self, parent: &Dir, path: RelPath, item: Item, dirs: &mut Vec<Dir>) -> Unsent {
         if item.is_skipped() {
-            return false;
+            return Unsent::Nothing;
         }
-        let has_changed = item.has_local_change();
-        if !has_changed && item.now.local.is_some_and(|node| node.is_dir()) {
+        if item.base.is_some() && item.is_vacant() {
+            return Unsent::Deletions;
+        }
+        let unsent = if item.has_local_change() { Unsent::Changes } else { Unsent::Nothing };
+        if item.has_base() && item.now.local.is_some_and(|node| node.is_dir()) {
             dirs.push(self.enter(parent, path, item, &mut Vec::new()));
         }
-        has_changed
+        unsent
     }
 
     fn root(&mut self, files: &mut Vec<RuleFile>) -> Result<Dir> {

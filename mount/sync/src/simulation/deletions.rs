@@ -10,16 +10,16 @@ const REBUILD: &str = "mkdir -p dist; for i in {1..20}; do echo $RANDOM$i >dist/
 #[test]
 fn a_move_behind_a_symlink_asks_before_it_deletes() {
     for (script, question) in [
-        ("mv work ../large; ln -s ../large work", "may_have_moved: work/b"),
-        ("mv work ../large; ln -s ../unmounted work", "may_have_moved: work/b"),
+        ("mv work ../large; ln -s ../large work", "may_have_moved: work"),
+        ("mv work ../large; ln -s ../unmounted work", "may_have_moved: work"),
+        ("mv work/b ../b2; ln -s ../../unmounted/b2 work/b", "may_have_moved: work/b"),
         ("cp work/b ..; rm work/b; ln -s ../../b work/b", "may_have_moved: work/b"),
     ] {
         for answer in [Answer::AllowDeletes, Answer::UndoDeletes] {
             Laptop::test(async |laptop| {
                 laptop.sh(script);
                 for _ in 0..2 {
-                    let questions = laptop.sync().await.questions();
-                    assert!(questions.len() == 1 && questions[0].starts_with(question), "{script}: {questions:?}");
+                    assert_eq!(laptop.sync().await.questions(), [question], "{script}");
                     assert!(laptop.server().await.contains("work/b=B"), "{script}");
                 }
                 assert_eq!(laptop.answer(answer).await.named(), [], "{script}");
@@ -71,6 +71,44 @@ fn a_rebuild_with_new_names_asks_nothing_on_any_machine() {
 }
 
 #[test]
+fn a_later_run_ends_the_hold_of_a_rebuild() {
+    for (build_minutes, is_held) in [(1, false), (11, true)] {
+        Laptop::test(async |laptop| {
+            for script in [&format!("build=0; {REBUILD}"), "rm -r dist"] {
+                laptop.sh(script);
+                assert_eq!(laptop.sync().await.has_hold(), script.starts_with("rm"));
+            }
+            sleep_ms(build_minutes * 60_000).await;
+            laptop.sh("mkdir dist; touch dist/{1..20}");
+            sleep_ms(11 * 60_000).await;
+            assert_eq!(laptop.sync().await.has_hold(), is_held);
+        });
+    }
+}
+
+#[test]
+fn a_rename_takes_along_only_the_freed_files_of_that_directory() {
+    Laptop::test(async |laptop| {
+        laptop.device.no_delete = true;
+        for script in [
+            "mkdir current; echo 1 >current/one",
+            "rm -r current",
+            "mkdir current; echo 2 | tee current/{two,kept}",
+            "mv current second",
+            "rm second/two",
+            "mv second done",
+        ] {
+            laptop.sh(script);
+            let status = laptop.sync().await;
+            assert_eq!(status.named(), status.paths("freed"), "{script}");
+        }
+        let server = laptop.server().await;
+        assert!(["current/one=", "done/two=", "done/kept="].iter().all(|it| server.contains(it)), "{server}");
+        assert!(["current/two", "second"].iter().all(|it| !server.contains(it)), "{server}");
+    });
+}
+
+#[test]
 fn new_files_elsewhere_end_no_hold() {
     Laptop::test(async |laptop| {
         laptop.sh(&format!("build=0; {REBUILD}"));
@@ -109,6 +147,7 @@ fn an_instrument_frees_its_disk_and_nothing_comes_back() {
                 ("rm runs/log; mkdir runs/2.tmp; seq 99 >runs/2.tmp/log", "2.tmp"),
                 ("mv runs/2.tmp runs/2; mkdir runs/1; echo late >runs/1/late", "1 2"),
                 ("test $(ls runs/1) = late; mv runs/2 ../2; ln -s ../../2 runs/2", "1 2"),
+                ("rm -r ../2/* runs/1", "2"),
                 ("rm -r runs/*", ""),
                 (":", ""),
             ] {
@@ -140,20 +179,32 @@ fn freed_files_stay_away_after_a_remote_move_until_the_choice_ends() {
             assert!(laptop.sync().await.paths("freed").contains(&to.into()));
             laptop.sh(&format!("test ! -e {to}"));
         }
+        // A new local file makes the scan enter the renamed directory.
+        laptop.sh("touch new");
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.edit(&Edit::Move("work".into(), "done".into()), &files).await.unwrap();
+        laptop.sync().await;
+        laptop.sh("test -e done/b -a ! -e done/one");
         laptop.device.no_delete = false;
         assert_eq!(laptop.sync().await.named(), []);
-        laptop.sh("ls work/one/{a,b} club/c two");
+        laptop.sh("ls done/one/{a,b} club/c two");
     });
 }
 
 #[test]
-fn no_stale_journal_stays_beside_a_database() {
+fn stale_journals_and_refs_go_but_the_content_of_a_repository_stays() {
     Laptop::test(async |laptop| {
         laptop.device.no_delete = true;
-        for script in ["touch db db-journal", "rm db-journal"] {
+        for script in [
+            "touch db db-journal; git init -q --template=; git commit -qm one --allow-empty; git branch stale",
+            "rm -r db-journal .git/refs/heads/stale .git/objects/??",
+        ] {
             laptop.sh(script);
-            assert_eq!(laptop.sync().await.named(), []);
+            let status = laptop.sync().await;
+            assert_eq!(status.named(), status.paths("freed"));
         }
-        assert!(!laptop.server().await.contains("db-journal"));
+        let server = laptop.remote.read().await.unwrap().alice;
+        assert!(["db-journal", ".git/refs/heads/stale"].iter().all(|path| !server.contains_key(&(*path).into())));
+        assert_eq!(RelPath::from(".git/objects").below(&server).filter(|(_, entry)| !entry.is_dir()).count(), 2);
     });
 }

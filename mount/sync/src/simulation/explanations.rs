@@ -3,6 +3,7 @@
 use super::laptop::Laptop;
 use super::script::Choice;
 use crate::status;
+use crate::status::path::Unsent::{Changes, Deletions, Nothing};
 
 fn explain(laptop: &Laptop, path: &str) -> String {
     let root = &laptop.device.root;
@@ -58,8 +59,8 @@ fn a_path_is_held_or_waits_also_beyond_the_listed_ones() {
             let line = explain(laptop, path);
             assert!(line.starts_with(&format!("{path} is {start}")), "{line}");
         }
-        let has_unsent = |path: &str| status::path::has_unsent(&laptop.device.root, &[path.into()]).unwrap();
-        assert_eq!(["", "work", "new", "many", "club"].map(has_unsent), [true, true, true, false, false]);
+        let unsent = |path: &str| status::path::unsent(&laptop.device.root, &[path.into()]).unwrap();
+        assert_eq!(["", "work", "new", "many", "club"].map(unsent), [Deletions, Changes, Changes, Nothing, Nothing]);
 
         laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
         laptop.sync().await;
@@ -77,5 +78,7 @@ fn a_sync_of_the_home_names_the_shares_that_it_lacks() {
         assert_eq!(shares, ["/Shared/alice/team".into()]);
         let text = status::read(&laptop.device.root).unwrap().unwrap().text(false);
         assert!(text.contains(&format!("not included: {}", shares[0])), "{text}");
+        laptop.sh("mkdir -p Shared/alice/team");
+        assert_eq!(laptop.sync().await.paths("skipped"), ["Shared".into()]);
     });
 }

@@ -11,7 +11,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 const PAIRING_FILE: &str = "pairing";
 const FORMAT: u32 = 1;
@@ -133,6 +133,10 @@ impl Pairing {
                 is_mountpoint(&disk.join(path)) || device(path).is_some() && device(path) != device(&path.parent());
             !(is_dir && is_foreign || rules.excludes(path, is_dir)) && self.choices.only.includes(path, is_dir)
         })
+    }
+
+    pub(crate) fn is_whole_home(&self) -> bool {
+        Path::new(&self.remote).components().all(|part| matches!(part, Component::RootDir | Component::CurDir))
     }
 
     pub fn user(&self) -> Option<&str> {

@@ -1,5 +1,7 @@
 //! `kfs status PATH`: whether one path of a folder is synced, and why not.
 
+pub use crate::scan::inspect::Unsent;
+
 use super::{Ask, Line, List, Monitor, Phase, Report, is_running, send};
 use crate::local::{Disk, RuleLine};
 use crate::model::{Question, Reason, RelPath, STATE_DIR, STATE_FILE, Skip, Topic, Verdict, with_path};
@@ -17,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A sync that is offline or in a long round does not answer, and its report has to do.
+/// A sync in a long round does not answer, so any path may be waiting.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All text is escaped for terminals.
@@ -64,25 +66,28 @@ pub(crate) struct Evidence {
 /// caller keeps one from starting, because this opens the state.
 pub fn read(dir: &Path, path: &Path, report: &Report) -> Result<Option<PathStatus>> {
     let path = RelPath::new(path.as_os_str().as_bytes());
-    let mut status = match send(dir, &Ask::Explain(path.clone())).and_then(|it| it.receive(ANSWER_TIMEOUT)) {
-        Ok(answer) => answer,
-        Err(_) => read_alone(dir, &path, report)?,
+    let ask = || send(dir, &Ask::Explain(path.clone()))?.receive(ANSWER_TIMEOUT);
+    let answer = if report.state == Phase::Offline { None } else { ask().ok() };
+    let mut status = match answer {
+        Some(answer) => answer,
+        None => read_alone(dir, &path, report)?,
     };
-    if let Some(PathStatus { state: PathState::Waiting, program, .. }) = &mut status {
+    if let Some(PathStatus { state: PathState::Waiting, program, .. }) = &mut status
+        && report.state != Phase::Stopped
+    {
         *program = super::writer_of(&dir.join(path.as_path()));
     }
     Ok(status)
 }
 
-/// Whether a stopped sync would send something at or below these relative paths. The caller keeps it from starting.
-pub fn has_unsent(dir: &Path, paths: &[PathBuf]) -> Result<bool> {
+/// What a stopped sync would send at or below these relative paths. The caller keeps it from starting.
+pub fn unsent(dir: &Path, paths: &[PathBuf]) -> Result<Unsent> {
     inspect(dir, &mut open_state(dir)?, |inspector| {
+        let mut unsent = Unsent::Nothing;
         for path in paths {
-            if inspector.has_unsent(&RelPath::new(path.as_os_str().as_bytes()))? {
-                return Ok(true);
-            }
+            unsent = unsent.max(inspector.unsent(&RelPath::new(path.as_os_str().as_bytes()))?);
         }
-        Ok(false)
+        Ok(unsent)
     })
 }
 
@@ -102,7 +107,7 @@ fn read_alone(dir: &Path, path: &RelPath, report: &Report) -> Result<Option<Path
     let evidence = Evidence {
         inspected: inspect(dir, &mut state, |inspector| inspector.path(path))?,
         is_deletion_held: state.load::<Paths>(Note::Held)?.contains_key(path),
-        is_pending: !is_stopped && report.pending.may_have(path),
+        is_pending: !is_stopped && (report.state != Phase::Offline || report.pending.may_have(path)),
         has_base: is_stopped,
     };
     Ok(PathStatus::new(dir, path, evidence, report))
@@ -153,8 +158,10 @@ fn explain(path: &RelPath, evidence: &Evidence, report: &Report) -> Option<PathS
     if matches!(verdict.skip(), Some(Skip::Ignored | Skip::Unselected | Skip::Freed)) {
         return Some(decided(PathState::Ignored));
     }
-    // The last scan has seen the server too.
-    if let Some(line) = report.skipped.covering(path) {
+    // The last scan has seen the server too. The lines of earlier releases name no question.
+    if let Some(line) = report.skipped.covering(path)
+        && (line.question.is_some() || line.is_harmless || verdict.question().is_none())
+    {
         return Some(listed(if line.question.is_some() { PathState::Held } else { PathState::Ignored }, line));
     }
     if evidence.is_deletion_held {

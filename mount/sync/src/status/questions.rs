@@ -55,7 +55,7 @@ impl Question {
         questions
     }
 
-    /// Completes a question that an earlier release has saved.
+    /// Completes a question from the report of an earlier release.
     pub(super) fn add_topic(&mut self) {
         self.question = Topic::of_kind(&self.kind);
     }

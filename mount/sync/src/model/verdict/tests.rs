@@ -45,6 +45,7 @@ fn examples() -> Vec<(Facts, Verdict)> {
         (facts!(blocks_own_files, is_own_file), Skip(Reason::BlocksOwnFiles)),
         (facts!(is_own_file, was_secret), Skip(Reason::OwnFile)),
         (facts!(is_paired), Skip(Reason::Paired)),
+        (facts!(hides_shares), Skip(Reason::HidesShares)),
         (facts!(is_mountpoint), Skip(Reason::Mountpoint)),
         (facts!(is_special), Skip(Reason::Special)),
         (facts!(is_too_large), Skip(Reason::TooLarge)),
