@@ -128,8 +128,8 @@ reset_user() {
 }
 
 withheld_file() {
-    gina sync withheld --once
-    fails allow-uploads gina flush withheld
+    fails allow-uploads gina sync withheld --once
+    fails 'waits for your answer' gina flush withheld
     fails '[Nn]o such' gina get /withheld/.env -
     gina sync withheld --once --allow-uploads
     test "$(gina get /withheld/.env -)" = private
@@ -242,7 +242,7 @@ remembered_rules() {
     mv rules/app rules/renamed
     save rules/renamed/.kfsignore </dev/null
     echo >rules/public/.kfsignore
-    anna sync rules --once
+    fails 'waits for your answer' anna sync rules --once
     test "$(anna cat /rules/public/draft)" = draft
     anna status rules >status
     grep '\.env.*it was ignored until' status
@@ -253,12 +253,12 @@ remembered_rules() {
 
 # The files have new names, inodes and content, so only the recorded moves link them to the old ones.
 remembered_moves() {
-    anna sync moves --once
+    fails 'waits for your answer' anna sync moves --once
     test "$(anna ls /moves | xargs) $(anna cat /moves/final)" = '.kfsignore final plan rewritten'
     # The size of the first draft.
     anna versions --json /moves/final | grep -E '"size":12\b'
     echo unrelated | save moves/private.tmp
-    anna sync moves --once
+    fails 'waits for your answer' anna sync moves --once
     anna status moves >status
     grep 'plan.*moved to a path that is not uploaded' status
     test "$(anna cat /moves/plan)" = 'the plan'
@@ -324,7 +324,7 @@ reserved_copies() {
 git_rules() {
     save code/app/.gitignore </dev/null
     echo new | tee code/app/new.{c,log}
-    anna sync code --once
+    fails 'waits for your answer' anna sync code --once
     anna status code >status
     grep 'app/\.env.*it was ignored until' status
     test "$(anna ls /code/app | xargs)" = '.gitignore .kfsignore-git main.c new.c'
@@ -336,7 +336,7 @@ repositories() {
     git init -q code/app
     git -C code/app add -f .env
     echo main.c >>code/app/.git/info/exclude
-    anna sync code --once
+    fails 'waits for your answer' anna sync code --once
     anna status code >status
     grep 'app/build\.log.*it was ignored until' status
     test "$(anna ls /code/app | xargs)" = '.env .git .gitignore main.c'
