@@ -254,8 +254,10 @@ fn sync(args: &SyncArgs, goal: Goal, flush_deadline: Option<Instant>) -> Result<
         let work = async {
             location.check(&remote).await?;
             loop {
-                let started =
-                    syncer.insert(prepare(options, &dir, pairing.clone(), &remote, &mut folder, &monitor).await?);
+                let preparing = prepare(options, &dir, pairing.clone(), &remote, &mut folder, &monitor);
+                let prepared =
+                    if is_paired && !args.dry_run { monitor.lookout.during(preparing).await } else { preparing.await };
+                let started = syncer.insert(prepared?);
                 let result = if args.dry_run {
                     started.dry_run(|line| Ok(kfs_base::outln!("{line}")?)).await
                 } else {

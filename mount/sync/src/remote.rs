@@ -121,6 +121,12 @@ impl Namespaces {
         self.shares.get(&ino.namespace()).unwrap_or(&self.top)
     }
 
+    /// Whether the path is in a share below the root that the user cannot change.
+    pub fn is_in_read_only_share(&self, path: &RelPath) -> bool {
+        let is_around = |id: &NamespaceId| self.entrances.get(id).is_some_and(|entrance| path.is_within(entrance));
+        self.shares.iter().any(|(id, share)| share.is_read_only && is_around(id))
+    }
+
     pub fn home(&self) -> Tree {
         let client = self.top.client.home();
         Tree::live(Session(client.clone()), client.root())

@@ -41,7 +41,7 @@ use std::ops::Range;
 use world::{Outcome, run};
 
 const DEFAULT_SEEDS: u64 = 60;
-const REGRESSION_SEEDS: [u64; 5] = [340, 517, 817, 901, 1557];
+const REGRESSION_SEEDS: [u64; 14] = [340, 517, 536, 625, 700, 711, 817, 901, 1107, 1116, 1557, 1581, 1676, 1740];
 const SEARCHED_SEEDS: u64 = 400;
 /// The failures of each rule that are shrunk and shown.
 const DEFAULT_SHOWN: u64 = 2;

@@ -36,10 +36,28 @@ impl Departures {
         if let Departure::Renamed(to) = &departure {
             let earlier = [&path, to].map(|name| self.sources.get(name).cloned().unwrap_or_default()).concat();
             self.sources.insert(to.clone(), std::iter::once(path.clone()).chain(earlier).take(MAX_RENAMES).collect());
+            self.follow_directory(&path, to);
         }
         self.unsent.extend(matches!(departure, Departure::Renamed(_)).then(|| path.clone()));
         self.has_changed |= !self.unsent.is_empty();
         self.ended.insert(path, departure);
+    }
+
+    /// Once sync has repeated a directory's rename, it asks about the earlier moves in it under their new paths.
+    fn follow_directory(&mut self, from: &RelPath, to: &RelPath) {
+        let mut moves = Vec::new();
+        for (source, departure) in from.below(&self.ended) {
+            if let Departure::Renamed(target) = departure
+                && self.unsent.contains(source)
+            {
+                let target = if target.is_within(from) { target.moved(from, to) } else { target.clone() };
+                moves.push((source.moved(from, to), target));
+            }
+        }
+        for (source, target) in moves {
+            self.unsent.insert(source.clone());
+            self.ended.insert(source, Departure::Renamed(target));
+        }
     }
 
     pub fn created(&mut self, path: &RelPath) {

@@ -123,7 +123,7 @@ impl Question {
                 "it is another user's shared folder, so deleting it removes only your link to the files"
             }
             Doubt::LinkedBack => "it has moved behind a symlink, and sync copies only the link",
-            Doubt::Namesake => "it is missing, and a new file of its name is in an ignored or unselected directory",
+            Doubt::Namesake => "it is missing, and a new file of its name is in a directory that is not uploaded",
             Doubt::CheckoutInShare => "git may have removed it from a share whose members lack the repository",
             Doubt::MassDeletion => "many files, or a share's files, were deleted",
         }

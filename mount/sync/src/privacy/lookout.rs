@@ -44,6 +44,8 @@ struct Notes {
     is_incomplete: bool,
     is_unsaved: bool,
     next_walk: Option<Instant>,
+    /// When the first walk is due, unless a scan comes first. A start has several steps, which all count.
+    first_walk: Option<Instant>,
 }
 
 impl Lookout {
@@ -53,14 +55,27 @@ impl Lookout {
             read => read.ok().and_then(|bytes| checksum::take(&mut &bytes[..], true)),
         };
         let (all, is_incomplete) = stored.unwrap_or((BTreeSet::new(), true));
-        let notes = Notes { untaken: all.iter().cloned().collect(), all, is_incomplete, ..Notes::default() };
+        let first_walk = Some(Instant::now() + MIN_PAUSE);
+        let notes =
+            Notes { untaken: all.iter().cloned().collect(), all, is_incomplete, first_walk, ..Notes::default() };
         Lookout { root: root.to_owned(), pairing: pairing.clone(), notes: Mutex::new(notes) }
     }
 
     /// Walks the folder regularly until `work` ends. The caller holds the folder's lock.
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
-        let due = || lock(&self.notes).next_walk.into_iter().fold(Instant::now() + MIN_PAUSE, Instant::max);
+        let due = || {
+            let notes = lock(&self.notes);
+            let next_walk = notes.next_walk.into_iter().fold(Instant::now() + MIN_PAUSE, Instant::max);
+            notes.first_walk.unwrap_or(next_walk)
+        };
         repeat_during(work, due, || self.walk()).await
+    }
+
+    pub(super) fn walk_if_due(&self) {
+        let is_due = lock(&self.notes).next_walk.is_none_or(|due| due <= Instant::now());
+        if is_due {
+            self.walk();
+        }
     }
 
     pub(super) fn syntax(&self) -> Syntax {
@@ -70,6 +85,7 @@ impl Lookout {
     /// The new sightings, and whether some are lost.
     pub(super) fn take(&self) -> (Vec<Sighting>, bool) {
         let mut notes = lock(&self.notes);
+        notes.first_walk = None;
         notes.is_unsaved |= notes.is_incomplete;
         (std::mem::take(&mut notes.untaken), std::mem::take(&mut notes.is_incomplete))
     }
@@ -95,11 +111,13 @@ impl Lookout {
                 let (path, is_dir) = (&listed.path, listed.is_dir);
                 if rules.excludes(path, is_dir) || !is_dir && rules.excludes_original_of(path) {
                     notes.add(Sighting { path: listed.path, is_dir, parent: (!dir.is_root()).then_some(node.id) });
-                } else if is_dir && self.pairing.choices.only.includes(path, true) {
+                } else if is_dir {
+                    // An unselected directory may be a selected one that has moved.
                     walk.enter(&listed, rules.clone());
                 }
             }
         }
+        notes.first_walk = None;
         notes.next_walk = Some(Instant::now() + started.elapsed() * PAUSE_FACTOR);
         // After a failure, the next walk tries again.
         let save =

@@ -21,6 +21,7 @@ use std::rc::Rc;
 const MAX_VIEWS: usize = 32;
 /// Up to this many missing directories are remembered, because they may return.
 const MAX_MISSING: usize = 1024;
+const MAX_EDITS: usize = 8;
 
 #[derive(Default)]
 pub struct Memory {
@@ -30,6 +31,8 @@ pub struct Memory {
     views: BTreeMap<FileId, Vec<View>>,
     parsed: BTreeMap<Layer, Rc<Patterns>>,
     unsaved: BTreeSet<Key>,
+    /// The texts that edits in place have replaced since sync was last idle, latest first.
+    before_edit: BTreeMap<VersionId, Vec<Vec<u8>>>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -160,6 +163,7 @@ impl Memory {
             let entries = BTreeMap::from_iter(scanned.chain(visit.list()?));
             for view in &former {
                 uncovered.extend(self.excluded_by(view, visit, &entries)?);
+                uncovered.extend(self.moved_from_edited_rule(view, &current, visit, &entries)?);
             }
             uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
                 Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
@@ -169,6 +173,11 @@ impl Memory {
         let earlier = if layers.is_empty() { self.views.remove(&key) } else { self.views.insert(key, vec![current]) };
         self.unsaved.extend((earlier.as_ref() != self.views.get(&key)).then_some(Key::Views(key)));
         Ok(uncovered)
+    }
+
+    /// Call this when every moved directory has been visited.
+    pub fn forget_edits(&mut self) {
+        self.before_edit.clear();
     }
 
     pub fn clear(&mut self) {
@@ -257,7 +266,13 @@ impl Memory {
             outer: file.outer.clone(),
         };
         if self.versions.get(&id) != Some(&version) {
-            self.versions.insert(id, version);
+            if let Some(old) = self.versions.insert(id, version)
+                && old.text != file.text
+            {
+                let texts = self.before_edit.entry(id).or_default();
+                texts.insert(0, old.text);
+                texts.truncate(MAX_EDITS);
+            }
             self.parsed.retain(|layer, _| layer.version != id);
             self.unsaved.insert(Key::Version(id));
         }
@@ -286,6 +301,50 @@ impl Memory {
                     )?);
                 }
                 rules.push(Rc::clone(&self.parsed[layer]));
+            }
+        }
+        Ok(rules)
+    }
+
+    /// The new entries whose rule their directory's move has ended. A simultaneous edit of that rule is no consent.
+    fn moved_from_edited_rule(
+        &self,
+        former: &View,
+        current: &View,
+        visit: &Visit,
+        entries: &BTreeMap<RelPath, Node>,
+    ) -> Result<Vec<RelPath>> {
+        let mut uncovered = Vec::new();
+        if former.path == current.path {
+            return Ok(uncovered);
+        }
+        let edits = former.layers.iter().filter_map(|layer| self.before_edit.get(&layer.version)).map(Vec::len);
+        for age in 0..edits.max().unwrap_or(0) {
+            let there = self.rules_before_edits(former, age)?;
+            let here = self.rules_before_edits(current, age)?;
+            for (path, node) in entries {
+                let old_path = former.path.join(path.name());
+                if there.excludes(&old_path, node.is_dir())
+                    && !here.excludes(path, node.is_dir())
+                    && visit.base.get(&old_path)?.or(visit.base.get(path)?).is_none()
+                {
+                    uncovered.push(path.clone());
+                }
+            }
+        }
+        Ok(uncovered)
+    }
+
+    /// `age` counts the edits back from the latest.
+    fn rules_before_edits(&self, view: &View, age: usize) -> Result<Rules> {
+        let mut rules = Rules::new(self.syntax);
+        for dir in Vec::from_iter(view.path.ancestry().chain([RelPath::default()])).iter().rev() {
+            rules.descend(dir);
+            for layer in view.layers.iter().filter(|layer| layer.dir == *dir) {
+                let version = &self.versions[&layer.version];
+                let text =
+                    self.before_edit.get(&layer.version).and_then(|texts| texts.get(age)).unwrap_or(&version.text);
+                rules.push(Patterns::new(dir.clone(), text, &version.outer, version.kind(), self.syntax)?);
             }
         }
         Ok(rules)

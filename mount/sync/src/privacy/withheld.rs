@@ -64,6 +64,7 @@ impl Withheld {
     pub fn end_merge(&mut self, state: &mut State) -> Result<()> {
         self.has_lost_records = false;
         self.released.clear();
+        self.memory.forget_edits();
         self.save(state)
     }
 
@@ -100,6 +101,13 @@ impl Withheld {
     /// Withholds the path. `items` must have its directory.
     pub fn add(&mut self, path: &RelPath, items: &Items) {
         self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
+    }
+
+    /// Has the [`Lookout`] note what is ignored in the directories that a scan could not enter.
+    pub fn look_beyond(&self, items: &Items) {
+        if items.values().any(|item| item.skip() == Some(Skip::LostShare) && item.now.local.is_some()) {
+            self.lookout.walk_if_due();
+        }
     }
 
     /// Withholds the entries that the [`Lookout`] saw ignored by rules that no scan has read.

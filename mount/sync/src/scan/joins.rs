@@ -59,6 +59,7 @@ impl Joins {
                 context.remote.links.adopt(share, id, &path);
                 self.accepted.insert(id);
             } else {
+                note_namesakes(&mut scan.items, &path);
                 scan.leave_out(&path, |facts| {
                     facts.takes_share_path = true;
                     facts.was_share = was_share;
@@ -112,6 +113,17 @@ impl Context<'_> {
         let ids = BTreeSet::from_iter(children.iter().map(|(_, base)| base.nodes.local.id).filter(|id| id.has_birth()));
         let mut entries = std::fs::read_dir(self.disk.join(dir)).into_iter().flatten().flatten();
         Ok(!entries.any(|entry| stat(&entry.path()).is_ok_and(|node| ids.contains(&node.id))))
+    }
+}
+
+/// Marks the missing files that may have been saved, and then moved into this directory, which is not uploaded.
+fn note_namesakes(items: &mut Items, dir: &RelPath) {
+    let new = dir.below(items).filter(|(_, item)| is_own_file(item));
+    let names = BTreeSet::from_iter(new.map(|(path, _)| path.name().to_vec()));
+    for (path, item) in items.iter_mut() {
+        if item.base.is_some() && item.now.local.is_none() && names.contains(path.name()) {
+            item.decided.note(|facts| facts.has_unsynced_namesake = true);
+        }
     }
 }
 

@@ -134,7 +134,7 @@ impl Finder<'_> {
     /// Whether a missing file may have been saved, and then moved to this place, where sync does not look.
     fn may_be_unsynced_copy(&self, old: NodeKey, path: &RelPath, node: Node) -> bool {
         (node.kind == old.kind && node.id.birth_nanos >= old.id.birth_nanos)
-            && !self.pairing.reaches(self.disk, path, false)
+            && (!self.pairing.reaches(self.disk, path, false) || self.remote.is_in_read_only_share(path))
             && self.base.paths_of(Side::Local, node).is_ok_and(|paths| paths.is_empty())
     }
 

@@ -204,6 +204,9 @@ impl Survey {
         };
         let Scan { mut items, errors, mut skipped, conflicts, corrections, .. } = scan;
         disk.check_root()?;
+        if !disk.is_dry_run {
+            self.withheld.look_beyond(&items);
+        }
         self.sources.mark_needed(&mut items, pairing.choices.direction.frozen());
         if is_full {
             self.full_scan = (Instant::now(), started.elapsed());

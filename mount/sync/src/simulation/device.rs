@@ -306,7 +306,11 @@ async fn sync(
 ) -> Result<()> {
     let mut folder = options.init.is_none().then(|| Folder::open(&root, &monitor)).transpose()?;
     let remote = monitor.lookout.during(Remote::connect(login)).await?;
-    let mut syncer = prepare(&options, &root, pairing, &remote, &mut folder, &monitor).await?;
+    let mut syncer = if folder.is_some() {
+        monitor.lookout.during(prepare(&options, &root, pairing, &remote, &mut folder, &monitor)).await?
+    } else {
+        prepare(&options, &root, pairing, &remote, &mut folder, &monitor).await?
+    };
     let result = tokio::select! {
         result = syncer.run() => result,
         _ = signal => Ok(()),

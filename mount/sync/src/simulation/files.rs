@@ -38,6 +38,10 @@ pub struct Content {
 }
 
 impl Entry {
+    pub fn is_rewritten(&self) -> bool {
+        self.content.as_ref().is_some_and(|content| content.text.starts_with(REWRITTEN))
+    }
+
     pub fn is_dir(&self) -> bool {
         self.content.is_none()
     }

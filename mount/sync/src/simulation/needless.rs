@@ -9,6 +9,10 @@ use std::collections::BTreeSet;
 /// What users have done during the whole run.
 #[derive(Default)]
 pub struct Causes {
+    /// A directory that has lost all its entries then looks like a new one.
+    pub lacks_birth_times: bool,
+    /// The devices that have held a single file. After a restart, such a hold can outlast its reason.
+    has_held_file: BTreeSet<usize>,
     /// The files that have left their path in any place.
     departed: u64,
     /// A share's directory has been removed, moved or made.
@@ -33,22 +37,28 @@ impl Causes {
         self.has_bulk_change = true;
     }
 
-    pub fn check(&self, device: usize, folder: &FolderState) -> Result<(), Violation> {
+    pub fn check(&mut self, device: usize, folder: &FolderState) -> Result<(), Violation> {
         for question in folder.status.questions() {
             let (kind, paths) = question.split_once(": ").unwrap();
             let has_moved = self.moved_in.contains(&Place::Device(device));
             let is_justified = match kind {
                 "mass_deletion" => {
                     let is_many = self.departed > FEW_FILES || self.departed >= folder.status.files().max(2);
-                    is_many || self.has_touched_share || self.has_bulk_change
+                    is_many || self.has_touched_share || self.has_bulk_change || self.has_held_file.contains(&device)
                 }
                 "moved_to_unsynced" => has_moved && !folder.status.has_no_delete(),
                 // An unrelated file may have got the missing one's name.
-                "may_have_moved" => self.departed > 0 && !folder.status.has_no_delete(),
+                "may_have_moved" => {
+                    self.has_held_file.insert(device);
+                    self.departed > 0 && !folder.status.has_no_delete()
+                }
                 "rule_ended" => paths.split(", ").all(|path| can_be_ignored(&path.into())),
                 "private_copy" => folder.files.keys().any(can_be_ignored),
                 "unselected" | "rename_waits" => !self.moved_in.is_empty() || self.has_bulk_change,
-                "share_path" | "share_replaced" | "unshared" => self.has_touched_share && folder.user == User::Alice,
+                "share_path" | "share_replaced" | "unshared" => {
+                    let looks_new = self.lacks_birth_times && self.departed > 0;
+                    (self.has_touched_share || looks_new) && folder.user == User::Alice
+                }
                 _ => false,
             };
             if !is_justified {

@@ -19,6 +19,7 @@ use anyhow::{Result, anyhow};
 use proto::message::{Delete, Op, Role, Upload};
 use proto::simulation::{Observation, observe};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::rc::Rc;
@@ -91,6 +92,7 @@ impl World {
         }
         devices[0].no_delete = setup.no_delete;
         let mut consent = Consent::default();
+        consent.causes.lacks_birth_times = !setup.has_birth_times;
         consent.no_delete = setup.no_delete.then_some(Place::Device(0));
         Ok(World {
             cluster,
@@ -178,6 +180,12 @@ impl World {
             let ino = |files: &Files| files.get(&path.parent()).map(|dir| dir.ino);
             files::is_ignored(&now, path) && !(files::is_ignored(last, path) && ino(last) == ino(&now))
         };
+        // A rewrite that gets a new name before any scan is exactly a deletion and a new file.
+        let hides_rewrite = matches!(edit, Edit::Move(from, to) if from.name() != to.name())
+            && now.get(&tree).is_some_and(|entry| entry.is_rewritten() && last.values().all(|old| old != entry));
+        if hides_rewrite {
+            return self.wait_until_idle().await;
+        }
         if now.keys().any(|path| *path != tree && path.is_within(&tree) && is_newly_ignored(path)) {
             let device = &mut self.devices[number];
             self.kernel.inotify(&device.root).rescan();
@@ -319,7 +327,13 @@ impl World {
                 self.model.borrow_mut().release_secrets(Place::Device(device), &local);
                 self.consent.borrow_mut().allow_uploads(Place::Device(device));
             }
-            Answer::UndoDeletes => self.record(device, Kind::Merge, &status.named()),
+            Answer::UndoDeletes => {
+                // The hold of a share's link stands for the files behind it.
+                let mut paths = status.named();
+                let holds = BTreeSet::from_iter(status.paths("pending"));
+                paths.extend(remote.keys().filter(|path| path.is_within_any(&holds)).cloned());
+                self.record(device, Kind::Merge, &paths);
+            }
             Answer::Revert => {
                 self.consent.borrow_mut().causes.changed_in_bulk();
                 self.consent.borrow_mut().allow_deletes();

@@ -16,11 +16,17 @@ pub struct Unfinished {
     sources: Stored<BTreeMap<RelPath, RelPath>>,
     /// The highest sources whose targets are skipped or read-only.
     stuck: BTreeSet<RelPath>,
+    /// Further sources of a target, as after `mv a b; mv b c`. Each round scans them.
+    further: BTreeSet<RelPath>,
 }
 
 impl Unfinished {
     pub fn load(state: &mut State) -> Result<Unfinished> {
-        Ok(Unfinished { sources: Stored::load(state, Note::UnfinishedMoves)?, stuck: BTreeSet::new() })
+        Ok(Unfinished {
+            sources: Stored::load(state, Note::UnfinishedMoves)?,
+            stuck: BTreeSet::new(),
+            further: BTreeSet::new(),
+        })
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {
@@ -33,6 +39,7 @@ impl Unfinished {
     }
 
     pub fn begin_round(&self, scope: &mut Scope) {
+        self.further.iter().for_each(|from| scope.add_tree(from.clone()));
         for (to, from) in self.sources.iter() {
             if scope.covers(to) && !scope.covers_tree(from) {
                 scope.add_tree(from.clone());
@@ -67,6 +74,7 @@ impl Unfinished {
         self.sources.retain(|_, from| !scope.covers(from) || from.is_within_any(&plan.deferred));
         let earlier = BTreeSet::from_iter(self.stuck.extract_if(.., |from| scope.covers(from)));
         let mut new = Vec::new();
+        self.further.retain(|from| !scope.covers(from));
         for Move { side, from, to, .. } in moves {
             let is_kept = items.get(&from).is_some_and(|item| item.is_elsewhere && item.is_unchanged(Side::Remote));
             if side == Side::Remote || !is_kept || from.is_within_any(&plan.deferred) {
@@ -76,7 +84,11 @@ impl Unfinished {
                 self.stuck.insert(from.clone());
                 new.extend((!earlier.contains(&from)).then(|| from.clone()));
             }
-            self.sources.insert(to, from);
+            if let Some(other) = self.sources.insert(to, from.clone())
+                && other != from
+            {
+                self.further.insert(other);
+            }
         }
         new
     }
@@ -86,11 +98,13 @@ impl Unfinished {
         self.sources.insert(to, from);
     }
 
-    /// Follows the rename of a source, or of a directory above it.
+    /// Follows the rename of a source, or of a directory above a source or a target.
     pub fn follow(&mut self, from: &RelPath, to: &RelPath) {
         for source in self.sources.values_mut().filter(|source| source.is_within(from)) {
             *source = source.moved(from, to);
         }
+        let moved = Vec::from_iter(self.sources.extract_if(.., |target, _| target != from && target.is_within(from)));
+        self.sources.extend(moved.into_iter().map(|(target, source)| (target.moved(from, to), source)));
     }
 
     pub fn source_of(&self, target: &RelPath) -> Option<&RelPath> {
