@@ -346,10 +346,10 @@ repositories() {
 # The rule for logs and the marker are above the share.
 shared_project() {
     echo new | tee code/project/new.{c,log}
-    anna sync code --once
+    fails 'waits for your answer: app' anna sync code --once
     echo reply | tee member/{reply.c,.env}
     bob sync member --once
-    anna sync code --once
+    fails 'waits for your answer: app' anna sync code --once
     test "$(cat member/new.c code/project/{reply.c,.env} | xargs)" = 'new reply private'
     for file in .env build.log new.log; do fails '[Nn]o such' bob cat /Shared/anna/project/$file; done
 }
