@@ -318,7 +318,10 @@ impl Scanner<'_> {
 
     /// Replaces a share's folder with the root of that share.
     async fn enter_share(&mut self, path: &RelPath, entry: &mut Entry, namespaces: &mut Namespaces) -> Result<()> {
-        let Some(share) = entry.share.take().filter(|_| entry.item.skip().is_none()) else { return Ok(()) };
+        let Some(share) = entry.share.take() else { return Ok(()) };
+        if entry.item.skip().is_some() {
+            return Ok(());
+        }
         if let Some(own) = Pairing::load(&self.disk.join(path)).transpose() {
             entry.item.decided.note(|facts| {
                 facts.is_paired = own.is_ok();

@@ -1,4 +1,4 @@
-//! What other commands need from a folder whose sync may be stopped.
+//! Lets other commands check and sync a folder whose sync is stopped.
 
 use super::Interrupted;
 use super::turn::Turn;
@@ -11,13 +11,16 @@ use kfs_sync::{Direction, Pairing};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Whoever has the turn serves requests long before this.
+/// A process that holds the folder's turn answers requests well within this time.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Syncs a stopped folder once, if the command's paths have changes that the server lacks.
 pub fn catch_up(sync: FolderSync, location: &Location) -> Result<FolderSync> {
     let paths = sync.local(location.paths());
-    let Some(dir) = sync.stopped_folder().filter(|_| !paths.is_empty()) else { return Ok(sync) };
+    let Some(dir) = sync.stopped_folder() else { return Ok(sync) };
+    if paths.is_empty() {
+        return Ok(sync);
+    }
     let Some(_turn) = keep_stopped(&dir)? else { return Ok(sync) };
     // If this fails, a sync finds the cause.
     let unsent = || path::unsent(&dir, &paths).unwrap_or(Unsent::Changes);

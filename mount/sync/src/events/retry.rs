@@ -39,7 +39,7 @@ struct Failure {
     due: Instant,
     /// The error text, once the failure is reported to the user.
     message: Option<String>,
-    /// What the path waits for, if that ends by itself.
+    /// The reason for the delay, if it clears without the user's help.
     awaits: Option<String>,
 }
 

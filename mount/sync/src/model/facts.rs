@@ -1,4 +1,4 @@
-//! What sync has found out about one path. Nothing here decides: [`super::decide`] does.
+//! The facts that sync collects about one path. [`super::decide`] turns them into a verdict.
 
 use serde::{Deserialize, Serialize};
 

@@ -27,7 +27,7 @@ pub struct Inspected {
     parent: Dir,
 }
 
-/// What sync has yet to send. The greatest counts for several paths.
+/// The kind of local change that the server lacks. Several paths combine by `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unsent {
     Nothing,
@@ -56,7 +56,7 @@ impl<'a> Inspector<'a> {
         anyhow::bail!("the folder's top has no verdict")
     }
 
-    /// What sync would send at or below this path.
+    /// Looks for unsent changes at or below this path.
     pub fn unsent(&mut self, tree: &RelPath) -> Result<Unsent> {
         let mut dirs = Vec::new();
         let mut unsent = Unsent::Nothing;

@@ -36,7 +36,7 @@ impl Consent {
             if matches!(edit, Edit::Remove(_)) {
                 return;
             }
-            // What arrives at the path of a freed file is its next version.
+            // A file that is moved to a freed file's path becomes that file's next version.
             let arrived = Vec::from_iter(after.keys().filter(|path| path.is_within(edit.target())));
             self.kept.retain(|_, old| before.contains_key(old) || !arrived.contains(&&*old));
         }

@@ -6,7 +6,7 @@ use super::script::{Edit, Place, User};
 use crate::model::{FEW_FILES, RelPath};
 use std::collections::BTreeSet;
 
-/// What users have done during the whole run.
+/// The events of a run that can justify a question.
 #[derive(Default)]
 pub struct Causes {
     /// A directory that has lost all its entries then looks like a new one.

@@ -5,7 +5,7 @@ use crate::model::Direction;
 use crate::safety::held_message;
 use kfs_base::mutex::lock;
 
-/// What a caller needs from sync. Each includes those before it.
+/// The state that a caller requires of sync. Each goal includes the earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Goal {
     /// No path has failed, and no deletion is held.

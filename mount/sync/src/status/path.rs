@@ -53,7 +53,7 @@ struct Rule {
     pattern: String,
 }
 
-/// What is known about a path besides the folder's report.
+/// The facts about a path that the folder's report lacks.
 pub(crate) struct Evidence {
     pub inspected: Inspected,
     pub is_deletion_held: bool,
@@ -80,7 +80,7 @@ pub fn read(dir: &Path, path: &Path, report: &Report) -> Result<Option<PathStatu
     Ok(status)
 }
 
-/// What a stopped sync would send at or below these relative paths. The caller keeps it from starting.
+/// Looks for unsent changes at or below these relative paths. The caller must keep the folder's sync stopped.
 pub fn unsent(dir: &Path, paths: &[PathBuf]) -> Result<Unsent> {
     inspect(dir, &mut open_state(dir)?, |inspector| {
         let mut unsent = Unsent::Nothing;
