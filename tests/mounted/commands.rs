@@ -134,15 +134,16 @@ fn logins_stay_on_their_machine() {
 fn a_renamed_directory_is_not_confused_with_its_successor() {
     let mount = mounted("renamed-dot");
     let body = r#"
-        mkdir -p old synced/{public,private}; touch synced/{public,private}/file; kfs snapshot create s
+        mkdir -p old synced/{public,private}; touch synced/{public/notes,private/diary}; kfs snapshot create s
         cd old; kfs mv /old /new; kfs mkdir -p /old/work
         fails moved kfs restore . --delete --at s
         test -d "$2/old/work"
 
         cd "$1"; kfs sync . --init /synced --once
         mv public hidden; mv private public
-        fails 'sync is behind' kfs share ./public nobody
-        kfs flush .; kfs restore ./public --at now
+        fails 'no user nobody' kfs share ./public nobody
+        test "$(kfs ls /synced/public)" = diary
+        kfs restore ./public --at now
         (cd "$2/synced"; mv public other; mv hidden public)
         fails 'sync is behind' kfs share ./public nobody"#;
     script(shared(), "renamed-dot", mount.path(), body);
