@@ -1,7 +1,7 @@
 //! Counts the records and server waits that real programs cause through the kernel. The in-process filesystem tests
-//! count more precisely.
+//! count more precisely. Calls share a record only if they are under 10 ms apart, so these tests run alone.
 
-use crate::{mounted, shared};
+use crate::shared;
 use harness::{Mount, Scratch, sh};
 use std::path::Path;
 
@@ -29,7 +29,10 @@ fn tar_rm_ls_and_git_status_stay_within_their_request_budgets() {
          tar -cf ../tree.tar ."
     );
     sh(scratch.path(), &make, &[]).unwrap();
-    let (mount, archive) = (mounted("counts"), scratch.join("tree.tar"));
+    let archive = scratch.join("tree.tar");
+    shared().user_add("counts").unwrap();
+    // Access times leave 3 s after a read, and would count for a later step.
+    let mount = shared().mount_with("counts", "noatime").unwrap();
 
     let unpacks = ("mkdir t0", "tar -xf \"$1\" -C t0 && sync t0");
     costs_at_most(&mount, unpacks, &archive, &[("records_sent", FILES * 12 / 10 + DIRS), ("waits", 10 + 1)]);

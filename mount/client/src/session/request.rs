@@ -92,7 +92,7 @@ impl Request {
     }
 
     /// One of the client's own requests, which the counters omit.
-    pub(crate) fn internal(request: impl Into<Request>) -> Request {
+    pub fn internal(request: impl Into<Request>) -> Request {
         Request { is_counted: false, ..request.into() }
     }
 

@@ -191,7 +191,8 @@ async fn run_slice(bursts: Weak<Bursts>, dir: Ino, trip_ms: u64) -> Option<()> {
 
 /// Sends a burst call. The server's timeouts make up for a lost one.
 async fn send(bursts: &Weak<Bursts>, call: Burst) {
-    let submit = |bursts: Arc<Bursts>| bursts.context.client().requests().submit(Extension::Burst(call));
+    let request = Request::internal(Extension::Burst(call));
+    let submit = |bursts: Arc<Bursts>| bursts.context.client().requests().submit(request);
     if let Some(submitted) = bursts.upgrade().map(submit) {
         let _ = timeout(CALL_TIMEOUT, submitted).await;
     }
