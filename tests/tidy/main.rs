@@ -321,16 +321,17 @@ fn filesystem_components_export_no_mutex_guard() {
 }
 
 /// The modules of `mount/engines`, and the modules that each may use.
-const ENGINES: [(&str, &[&str]); 9] = [
-    ("shares", &["history", "transfer", "job", "arguments", "remote", "report"]),
-    ("moves", &["history", "job", "arguments", "remote", "report"]),
-    ("concatenate", &["transfer", "remote", "report"]),
-    ("watch", &["history", "remote"]),
-    ("history", &["job", "arguments", "remote", "report"]),
-    ("transfer", &["job", "arguments", "remote", "report"]),
-    ("job", &["remote", "report"]),
-    ("arguments", &["remote"]),
-    ("remote", &[]),
+const ENGINES: [(&str, &[&str]); 10] = [
+    ("shares", &["history", "transfer", "job", "arguments", "remote", "report", "error"]),
+    ("moves", &["history", "job", "arguments", "remote", "report", "error"]),
+    ("concatenate", &["transfer", "remote", "report", "error"]),
+    ("watch", &["history", "remote", "error"]),
+    ("history", &["job", "arguments", "remote", "report", "error"]),
+    ("transfer", &["job", "arguments", "remote", "report", "error"]),
+    ("job", &["remote", "report", "error"]),
+    ("arguments", &["remote", "error"]),
+    ("remote", &["error"]),
+    ("error", &["bail", "ensure", "message"]),
 ];
 
 /// Checks the modules in `directory` that have a row in `table`.
@@ -420,6 +421,22 @@ fn engines_print_nothing() {
     let mut sources: Vec<Source> = directories.into_iter().flat_map(Source::all_in).collect();
     sources.retain(|source| FORBIDDEN.iter().any(|word| source.code.contains(word)));
     assert_none("belongs in cli/; engines use a `Reporter`", sources.into_iter().map(|source| source.path).collect());
+}
+
+/// Rust and Python show these messages too. A whole `kfs` command helps their users, but a lone flag does not.
+#[test]
+fn engines_name_flags_only_in_whole_commands() {
+    let mut paths = rust_files();
+    paths.retain(|path| path.starts_with("mount/engines/src/") || path.starts_with("mount/library/src/"));
+    let is_flag = |word: &str| {
+        let name = word.strip_prefix("--").or(word.strip_prefix('-').filter(|letter| letter.len() == 1));
+        name.is_some_and(|name| name.starts_with(|first: char| first.is_ascii_alphabetic()))
+    };
+    let names_flag = |line: &str| {
+        let text = code(line).split_once('"').map_or("", |(_, text)| text);
+        text.split("kfs").next().unwrap_or_default().split([' ', '`', '"']).any(is_flag)
+    };
+    assert_none("names a flag; give the error a `Hint`", offenders(&paths, names_flag));
 }
 
 /// The components of `mount/client/src`, and the components that each may use.

@@ -4,13 +4,13 @@ pub(super) mod attempt;
 mod login;
 
 use super::connection::with_connection;
-use anyhow::{Context, bail, ensure};
 use kfs_base::escape::quoted;
 use kfs_base::{consent, outln};
 use kfs_client::connect::{Access, Login, SavedLogin, load_config};
-use kfs_client::{AccountError, Client, ConnectError, Secret, try_login, unheld_journals};
+use kfs_client::{AccountError, Client, Secret, try_login, unheld_journals};
 use kfs_config::{Config, Options};
 use kfs_daemon::program::journal_dir;
+use kfs_engines::error::{Cause, Context, Error, Kind, Result, bail, ensure};
 use proto::login::DeviceCredential;
 use server::cli::devices::DeviceArgs;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ pub(super) enum Command {
     },
 }
 
-pub(super) fn run(command: Command) -> anyhow::Result<()> {
+pub(super) fn run(command: Command) -> Result<()> {
     match command {
         Command::Login(args) => login::run(&args),
         Command::Logout { access, force, yes } => logout(&access.options(), force, yes),
@@ -56,7 +56,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-fn logout(options: &Options, force: bool, has_yes: bool) -> anyhow::Result<()> {
+fn logout(options: &Options, force: bool, has_yes: bool) -> Result<()> {
     let (saved, config) = SavedLogin::find(options)?.context("not logged in")?;
     for dir in super::autostart::boot_mounts(&saved, &config) {
         let dir = quoted(dir);
@@ -64,7 +64,7 @@ fn logout(options: &Options, force: bool, has_yes: bool) -> anyhow::Result<()> {
         let remedy = format!("run `sudo kfs autostart mount {dir} --remove` first, or add --yes");
         consent::require(has_yes, &effect, &remedy).context("you are still logged in")?;
     }
-    let revoked = Login::from_config(&config).and_then(|login| {
+    let revoked = Login::from_config(&config).map_err(Error::from).and_then(|login| {
         let device = device_of(&login).context("the saved login has no device")?;
         with_client(login, async |client| {
             if let Some(dir) = journal_dir().filter(|dir| unheld_journals(dir).is_ok_and(|left| !left.is_empty())) {
@@ -92,7 +92,7 @@ fn logout(options: &Options, force: bool, has_yes: bool) -> anyhow::Result<()> {
     Ok(outln!("logged out {} at {}", saved.user, saved.brokers)?)
 }
 
-fn passwd(options: &Options, new_file: Option<&Path>) -> anyhow::Result<()> {
+fn passwd(options: &Options, new_file: Option<&Path>) -> Result<()> {
     let login = Login::from_config(&without_credential(load_config(options)?)?)?;
     ensure!(
         new_file.is_some() || std::io::IsTerminal::is_terminal(&std::io::stdin()),
@@ -102,7 +102,7 @@ fn passwd(options: &Options, new_file: Option<&Path>) -> anyhow::Result<()> {
     change_password(login, &new)
 }
 
-fn change_password(login: Login, new: &[u8]) -> anyhow::Result<()> {
+fn change_password(login: Login, new: &[u8]) -> Result<()> {
     let user = login.user.clone();
     let new = std::str::from_utf8(new).context("the new password is not valid UTF-8")?;
     with_client(login, async |client| {
@@ -111,12 +111,12 @@ fn change_password(login: Login, new: &[u8]) -> anyhow::Result<()> {
     Ok(outln!("changed the password of {user}; devices stay logged in")?)
 }
 
-fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
+fn devices(options: &Options, args: &DeviceArgs) -> Result<()> {
     let login = Login::from_config(&load_config(options)?)?;
     let (current, user) = (device_of(&login), login.user.clone());
     with_client(login, async |client| {
         let devices = client.account().devices().await.context("cannot list the devices")?;
-        let Some(name) = &args.device else { return args.print(&devices, current.as_deref()) };
+        let Some(name) = &args.device else { return Ok(args.print(&devices, current.as_deref())?) };
         // A device that revokes itself must fetch its recorded actions first, while it still has access.
         let own_actions = if args.device == current { Some(client.account().device_actions(name).await) } else { None };
         // Revoke even an unknown name, because that waits for a revocation that an interrupted command has started.
@@ -134,7 +134,7 @@ fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
             );
             outln!("the device {} was already revoked", name.escape_debug())?;
         }
-        DeviceArgs::print_actions(&user, actions.map_err(Into::into))
+        Ok(DeviceArgs::print_actions(&user, actions.map_err(Into::into))?)
     })
 }
 
@@ -146,7 +146,7 @@ async fn revoke(client: &Client, device: &str, is_own: bool) -> Result<(), Accou
         .or_else(|error| if is_own && error.is_revoked() { Ok(()) } else { Err(error) })
 }
 
-fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> anyhow::Result<()>) -> anyhow::Result<()> {
+fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> Result<()>) -> Result<()> {
     let config = login.connect()?;
     with_connection(
         async { Ok(Client::connect_with_state(config, journal_dir()).await.map_err(kfs_client::kafka::root_cause)?) },
@@ -156,7 +156,7 @@ fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> anyhow::Result<(
 }
 
 /// Removes the device credential from `config` for a password login, but keeps the credential's user and brokers.
-fn without_credential(mut config: Config) -> anyhow::Result<Config> {
+fn without_credential(mut config: Config) -> Result<Config> {
     if let Some(file) = config.credential.take().filter(|_| config.user.is_none() || config.brokers.is_none()) {
         let credential = DeviceCredential::read(&file)?;
         config.user.get_or_insert(credential.user);
@@ -165,13 +165,13 @@ fn without_credential(mut config: Config) -> anyhow::Result<Config> {
     Ok(config)
 }
 
-fn is_rejected(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(ConnectError::WrongLogin { .. }))
+fn is_rejected(error: &Error) -> bool {
+    error.kind() == Kind::Login(Cause::WrongLogin)
 }
 
 /// Whether the server refuses a credential that is still registered.
 fn is_declined(config: &Config) -> bool {
-    let probe = || -> anyhow::Result<bool> {
+    let probe = || -> Result<bool> {
         let config = Login::from_config(config)?.connect()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(try_login(&config, config.timeout))?.is_none())

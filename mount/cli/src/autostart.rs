@@ -5,7 +5,7 @@ mod user_unit;
 
 pub(super) use fstab::boot_mounts;
 
-use anyhow::{Context, Result, ensure};
+use kfs_engines::error::{Context, Result, ensure};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::Stdio;

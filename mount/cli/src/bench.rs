@@ -3,9 +3,9 @@
 //! * It works only in a scratch directory below DIR, which it removes. `--files` and `--size` bound the data written.
 //! * The content is incompressible, so that compression does not inflate the results.
 
-use anyhow::Context;
 use kfs_base::outln;
 use kfs_config::parse_size;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_sys::control::{self, Connection};
 use kfs_sys::signals::Signals;
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ struct Bench {
     interrupted: Arc<AtomicBool>,
 }
 
-pub(super) fn run(args: BenchArgs) -> anyhow::Result<()> {
+pub(super) fn run(args: BenchArgs) -> Result<()> {
     let interrupted = listen_for_interrupt().context("cannot listen for signals")?;
     let scratch = args.dir.join(format!(".kfs-bench-{}", std::process::id()));
     fs::create_dir(&scratch).with_context(|| format!("cannot create {}", scratch.display()))?;
@@ -111,7 +111,7 @@ fn listen_for_interrupt() -> io::Result<Arc<AtomicBool>> {
 }
 
 impl Bench {
-    fn small_files(&mut self, count: u32) -> anyhow::Result<()> {
+    fn small_files(&mut self, count: u32) -> Result<()> {
         let dir = self.scratch.0.join("small");
         fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = |number: u32| dir.join(format!("file-{number}"));
@@ -133,7 +133,7 @@ impl Bench {
         self.measure("remove", count, |number| fs::remove_file(dir.join(format!("renamed-{number}"))))
     }
 
-    fn large_file(&mut self, size: u64) -> anyhow::Result<()> {
+    fn large_file(&mut self, size: u64) -> Result<()> {
         let path = self.scratch.0.join("large");
         let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut content = Noise(2);
@@ -166,17 +166,12 @@ impl Bench {
     }
 
     /// Times `count` calls of `step` and adds a row.
-    fn measure(
-        &mut self,
-        what: &'static str,
-        count: u32,
-        mut step: impl FnMut(u32) -> io::Result<()>,
-    ) -> anyhow::Result<()> {
+    fn measure(&mut self, what: &'static str, count: u32, mut step: impl FnMut(u32) -> io::Result<()>) -> Result<()> {
         let before = self.records();
         let started_at = Instant::now();
         let mut steps = Vec::with_capacity(count as usize);
         for number in 0..count {
-            anyhow::ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
+            ensure!(!self.interrupted.load(Ordering::Relaxed), "interrupted");
             let since = Instant::now();
             step(number).with_context(|| format!("cannot {what} in {}", self.scratch.0.display()))?;
             steps.push(since.elapsed());
@@ -194,10 +189,10 @@ impl Bench {
         what: &'static str,
         size: u64,
         work: impl FnOnce(&mut u64) -> io::Result<()>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<()> {
         let (mut moved, mut work) = (0, Some(work));
         self.measure(what, 1, |_| work.take().map_or(Ok(()), |work| work(&mut moved)))?;
-        anyhow::ensure!(moved >= size, "{what}: {moved} of {size} bytes");
+        ensure!(moved >= size, "{what}: {moved} of {size} bytes");
         if let Some(row) = self.rows.last_mut() {
             row.bytes = Some(moved);
         }

@@ -1,17 +1,16 @@
 //! `kfs compare`: the plan of `put --update --delete`, with the output and the exit code of a comparison.
 
 use super::connection;
-use super::failure::Differences;
 use super::filter_flags::FilterFlags;
 use super::list::with_path;
 use super::own_files;
 use super::terminal::Terminal;
 use crate::location::{Intent, Location};
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
+use kfs_engines::error::{self, Error, Result, ensure};
 use kfs_engines::job::Step;
 use kfs_engines::job::plan::{self, Action};
 use kfs_engines::report::Failures;
@@ -87,7 +86,7 @@ pub(super) fn run(args: &CompareArgs) -> Result<()> {
     if let Err(error @ PrintError::Failed(_)) = printed {
         return Err(error.into());
     }
-    ensure!(found.is_empty(), Differences);
+    ensure!(found.is_empty(), Error::new(error::Kind::Differs, "the trees differ"));
     Ok(())
 }
 

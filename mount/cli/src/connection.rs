@@ -2,9 +2,9 @@
 
 use super::terminal::Terminal;
 use crate::location::{Connecting, Intent, Location};
-use anyhow::Result;
 use futures_util::FutureExt;
 use kfs_client::LossMark;
+use kfs_engines::error::{Result, bail, ensure, message};
 use kfs_engines::remote::session::{Cause, SessionError};
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
@@ -48,7 +48,7 @@ pub fn upload(
         }
     };
     with_cleanup(location, work, clean_up)?;
-    anyhow::ensure!(
+    ensure!(
         clients.iter().all(|client| client.durability().check(LossMark::LOGIN).is_ok()),
         "Kafka lost a part of the upload, and its replay failed; repeat the command"
     );
@@ -111,12 +111,12 @@ pub fn with_connection<C>(
         let mut signals = Signals::listen()?;
         let remote = tokio::select! {
             connected = connect => connected?,
-            _ = signals.next() => anyhow::bail!("interrupted"),
+            _ = signals.next() => bail!("interrupted"),
         };
         let stuck = tokio::spawn(end_if_stuck(Signals::listen()?));
         let done = tokio::select! {
             done = work(&remote) => done,
-            _ = signals.next() => Err(anyhow::anyhow!("interrupted")),
+            _ = signals.next() => Err(message!("interrupted")),
         };
         stuck.abort();
         tokio::select! {

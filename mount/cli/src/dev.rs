@@ -10,11 +10,11 @@
 mod data;
 mod shell;
 
-use anyhow::Context;
 use data::DataDir;
 use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
 use kfs_daemon::mounted::{MountExit, MountServices, Mounted};
 use kfs_daemon::program::owners;
+use kfs_engines::error::{self, Context, Error, Result, bail, ensure, message};
 use kfs_fs::{Fs, FsConfig};
 use kfs_kafka::embedded::EmbeddedBroker;
 use kfs_kafka::{KafkaLog, KafkaSettings};
@@ -57,12 +57,12 @@ pub struct DevArgs {
 }
 
 /// Runs until Ctrl-C, SIGTERM or an unmount. Call it before any thread exists.
-pub fn run(args: DevArgs) -> anyhow::Result<()> {
+pub fn run(args: DevArgs) -> Result<()> {
     let dir = std::path::absolute(&args.dir)?;
     let data_dir = data::resolve_dir(args.data)?;
     let (real, real_data_dir) = (resolve_symlinks(&dir), resolve_symlinks(&data_dir));
     // Checked before either directory is created.
-    anyhow::ensure!(
+    ensure!(
         !real_data_dir.starts_with(&real) && !real.starts_with(&real_data_dir),
         "the mountpoint {} and the data directory {} must not contain each other",
         dir.display(),
@@ -72,15 +72,15 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let options = MountOptions::default();
     let dir = prepare(&dir, &options)?;
     if !data.server().join("server.toml").exists() {
-        server::storage::data::init(&data.server(), &data.recovery_key())?;
+        server::storage::data::init(&data.server(), &data.recovery_key()).map_err(Error::wrap)?;
     }
     let mut supervisor = Supervisor::fork()?;
     kfs_sys::logs::start(None);
 
     let broker = EmbeddedBroker::start_long_polling(PREFIX)?;
     let brokers = broker.bootstrap_servers().to_owned();
-    let server = Server::start(ServerConfig::embedded(data.server()), connect(&brokers)?)?;
-    server.ready()?;
+    let server = Server::start(ServerConfig::embedded(data.server()), connect(&brokers)?).map_err(Error::wrap)?;
+    server.ready().map_err(Error::wrap)?;
     let (failure_sender, server_failed) = tokio::sync::oneshot::channel();
     let waiter = server.waiter();
     std::thread::Builder::new().name("kfs-watch".into()).spawn(move || failure_sender.send(waiter.failed()))?;
@@ -99,7 +99,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
             shell.write_files()?;
             let fs = open(&data, &brokers, credential, &options).await?;
             let journals = fs.client().recovery().journal_config().cloned();
-            anyhow::Ok((shell, Volumes::start(fs, journals).await))
+            error::ok((shell, Volumes::start(fs, journals).await))
         };
         // After a crash, this waits until the leases of earlier mounts have expired.
         let (shell, volumes) = tokio::select! {
@@ -118,7 +118,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
                 report(&format!("the server stopped: {error}"));
             }
         };
-        anyhow::Ok(mounted.run_until_stopped(&mut signals, &mut supervisor, server_lost, report).await)
+        error::ok(mounted.run_until_stopped(&mut signals, &mut supervisor, server_lost, report).await)
     });
     // Pending FUSE calls can no longer complete, so do not wait for them.
     runtime.shutdown_background();
@@ -127,9 +127,9 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         for unsent in &left {
             kfs_sys::logs::say(format_args!("kfs dev: {unsent}"));
         }
-        anyhow::bail!("stopped with unsent changes; the journal is in {}", data.journal().display());
+        bail!("stopped with unsent changes; the journal is in {}", data.journal().display());
     }
-    Ok(stopped?)
+    stopped.map_err(Error::wrap)
 }
 
 /// Resolves the symlinks in the part of `path` that exists.
@@ -139,7 +139,7 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 }
 
 /// Creates the mountpoint if it is missing, and checks that it is usable.
-fn prepare(dir: &Path, options: &MountOptions) -> anyhow::Result<PathBuf> {
+fn prepare(dir: &Path, options: &MountOptions) -> Result<PathBuf> {
     match std::fs::symlink_metadata(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
@@ -149,13 +149,13 @@ fn prepare(dir: &Path, options: &MountOptions) -> anyhow::Result<PathBuf> {
     }
     attach::preflight(dir, options).map_err(|error| match error {
         AttachError::NotEmpty(dir) => {
-            anyhow::anyhow!("{} is not empty; choose an empty or new directory", dir.display())
+            message!("{} is not empty; choose an empty or new directory", dir.display())
         }
         error => error.into(),
     })
 }
 
-fn connect(brokers: &str) -> anyhow::Result<Arc<dyn Log>> {
+fn connect(brokers: &str) -> Result<Arc<dyn Log>> {
     Ok(Arc::new(KafkaLog::connect(KafkaSettings::new(brokers, PREFIX))?))
 }
 
@@ -166,27 +166,33 @@ fn user_name() -> UserName {
 }
 
 /// Adds the caller's user and the guest if they are missing, and returns their credentials.
-async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
+async fn ensure_users(data: &DataDir, log: Arc<dyn Log>) -> Result<[DeviceCredential; 2]> {
     let own = ensure_credential(&data.credential(), user_name().as_str())?;
     let guest = ensure_credential(&data.guest_credential(), if own.user == "guest" { "guest2" } else { "guest" })?;
-    let identity = server::storage::data::Identity::read(&data.server(), None)?;
-    let epoch = server::storage::data::epoch(&data.server())?;
-    let mut admin = Admin::connect(&identity, epoch, log, TIMEOUT).await?;
-    let (known, mut missing) = (admin.user_list().await?, Vec::new());
+    let identity = server::storage::data::Identity::read(&data.server(), None).map_err(Error::wrap)?;
+    let epoch = server::storage::data::epoch(&data.server()).map_err(Error::wrap)?;
+    let mut admin = Admin::connect(&identity, epoch, log, TIMEOUT).await.map_err(Error::wrap)?;
+    let (known, mut missing) = (admin.user_list().await.map_err(Error::wrap)?, Vec::new());
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
     for device in [&own, &guest].into_iter().filter(|device| known.iter().all(|user| user.name.as_str() != device.user))
     {
         // The password is never used, because these users log in with device credentials.
         let password = Zeroizing::new(DeviceSecret::random().as_password().to_vec());
-        missing.push(UserSpec { name: UserName::new(&device.user)?, uid, gid, password, device: Some(device.clone()) });
+        missing.push(UserSpec {
+            name: UserName::new(&device.user).map_err(Error::wrap)?,
+            uid,
+            gid,
+            password,
+            device: Some(device.clone()),
+        });
     }
     if !missing.is_empty() {
-        admin.user_add(&missing).await?;
+        admin.user_add(&missing).await.map_err(Error::wrap)?;
     }
     Ok([own, guest])
 }
 
-fn ensure_credential(file: &Path, user: &str) -> anyhow::Result<DeviceCredential> {
+fn ensure_credential(file: &Path, user: &str) -> Result<DeviceCredential> {
     if !file.exists() {
         DeviceCredential {
             user: user.to_owned(),
@@ -197,21 +203,18 @@ fn ensure_credential(file: &Path, user: &str) -> anyhow::Result<DeviceCredential
         .write(file)?;
     }
     let credential = DeviceCredential::read(file)?;
-    UserName::new(&credential.user).with_context(|| format!("{} has no valid user name", file.display()))?;
+    UserName::new(&credential.user)
+        .map_err(Error::wrap)
+        .with_context(|| format!("{} has no valid user name", file.display()))?;
     Ok(credential)
 }
 
-async fn open(
-    data: &DataDir,
-    brokers: &str,
-    credential: DeviceCredential,
-    options: &MountOptions,
-) -> anyhow::Result<Fs> {
+async fn open(data: &DataDir, brokers: &str, credential: DeviceCredential, options: &MountOptions) -> Result<Fs> {
     let config = ClientConfig {
         log: connect(brokers)?,
         brokers: brokers.to_owned(),
         prefix: PREFIX.to_owned(),
-        user: UserName::new(&credential.user)?,
+        user: UserName::new(&credential.user).map_err(Error::wrap)?,
         secret: Secret::Device(credential),
         timeout: TIMEOUT,
         hard: false,
@@ -222,7 +225,7 @@ async fn open(
     let merge_from = (!options.is_read_only()).then(Default::default);
     let fs_config = FsConfig { merge_from, ..owners::config(options, client.owner_ids()) };
     let wait_limit = client.patience();
-    Ok(Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await?)
+    Fs::open_root(client, fs_config, Path::new("/"), &wait_limit).await.map_err(Error::wrap)
 }
 
 #[cfg(test)]

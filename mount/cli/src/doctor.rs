@@ -8,6 +8,7 @@ use kfs_client::connect::{Access, Login, load_config, user_of};
 use kfs_client::{Client, ConnectError, JournalConfig, Secret};
 use kfs_config::{Config, Options};
 use kfs_daemon::program::journal_dir;
+use kfs_engines::error::Result;
 use kfs_kafka::admin::doctor;
 use kfs_kafka::settings::acl;
 use kfs_sys::attach;
@@ -29,7 +30,7 @@ pub(super) struct DoctorArgs {
     json: bool,
 }
 
-pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
+pub(super) fn run(args: &DoctorArgs) -> Result<()> {
     let mut report = Report::default();
     let fix = "install fuse3 and make /dev/fuse accessible; a container needs --device /dev/fuse";
     if report.require("fuse", attach::check_fuse(), fix).is_some() {
@@ -138,11 +139,12 @@ fn cluster(config: &Config, password: Option<String>, report: &mut Report) {
         return report.skip("server", "fix the problems above first");
     };
     let user = login.user.clone();
-    match log_in(login) {
+    let Some(result) = report.require("server", log_in(login), FIX_SERVER) else { return };
+    match result {
         Err(error) if !is_rejection(&error) => {
-            let fix = match error.downcast_ref() {
-                Some(ConnectError::Log(LogError::Unreachable { .. })) => doctor::FIX_BROKERS,
-                Some(ConnectError::OldServers { .. } | ConnectError::OldClient) => FIX_RELEASE,
+            let fix = match error {
+                ConnectError::Log(LogError::Unreachable { .. }) => doctor::FIX_BROKERS,
+                ConnectError::OldServers { .. } | ConnectError::OldClient => FIX_RELEASE,
                 _ => FIX_SERVER,
             };
             report.problem("server", format!("{error:#}"), fix);
@@ -161,17 +163,18 @@ fn cluster(config: &Config, password: Option<String>, report: &mut Report) {
 }
 
 /// Returns the user's shares.
-fn log_in(login: Login) -> anyhow::Result<Vec<proto::message::ShareInfo>> {
-    let config = login.connect()?;
-    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
-        let client = Client::connect_with_state(config, journal_dir()).await?;
+fn log_in(login: Login) -> std::io::Result<Result<Vec<proto::message::ShareInfo>, ConnectError>> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let config = login.connect();
+    Ok(runtime.block_on(async {
+        let client = Client::connect_with_state(config?, journal_dir()).await?;
         let shares = client.account().shares().await.unwrap_or_default();
         client.close().await;
         Ok(shares)
-    })
+    }))
 }
 
-fn is_rejection(error: &anyhow::Error) -> bool {
+fn is_rejection(error: &ConnectError) -> bool {
     use ConnectError::{Keys, SlowDown, WrongLogin};
-    matches!(error.downcast_ref(), Some(WrongLogin { .. } | SlowDown { .. } | Keys { .. }))
+    matches!(error, WrongLogin { .. } | SlowDown { .. } | Keys { .. })
 }

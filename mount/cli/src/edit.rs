@@ -5,13 +5,13 @@ use super::failure::Usage;
 use super::remove::suggest_glob;
 use super::terminal::Terminal;
 use crate::location::{Intent, Location};
-use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::arguments::in_order;
+use kfs_engines::error::{Kind, Result, bail, ensure};
 use kfs_engines::moves::{self, Pair};
-use kfs_engines::remote::{Pattern, RemoteError, Tree, umask};
+use kfs_engines::remote::{Pattern, Tree, umask};
 use kfs_engines::report::Failures;
 use std::ffi::OsString;
 use std::pin::pin;
@@ -78,10 +78,7 @@ async fn move_all(home: &Tree, pairs: &[Pair], terminal: &Terminal) -> Result<()
     let mut results = pin!(moves::run(home, pairs, terminal).zip(stream::iter(pairs)));
     while let Some((moved, (source, _))) = results.next().await {
         match moved {
-            Err(error)
-                if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }))
-                    && Pattern::base_dir(source).is_some() =>
-            {
+            Err(error) if error.kind() == Kind::NotFound && Pattern::base_dir(source).is_some() => {
                 patterns.push((source, error));
             }
             moved => _ = failures.check(moved)?,

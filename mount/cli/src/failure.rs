@@ -1,9 +1,8 @@
 //! Prints errors, and chooses the exit code.
 
-use kfs_base::print::PrintError;
-use kfs_engines::transfer::UnreadableSource;
-use kfs_library::{ErrorKind, engine_kind};
-use proto::keys::KeyFileError;
+use crate::hints;
+use kfs_engines::error::{Error, Kind, Result};
+use kfs_library::{ErrorKind, Presentation, present, public_kind};
 use std::io;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -18,14 +17,13 @@ static FIRST_CODE: OnceLock<u8> = OnceLock::new();
 static IS_MIXED: AtomicBool = AtomicBool::new(false);
 
 /// A mistake in the command line that clap cannot see.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
 pub struct Usage(pub &'static str);
 
-/// The result of a comparison that has found differences.
-#[derive(Debug, thiserror::Error)]
-#[error("the trees differ")]
-pub struct Differences;
+impl From<Usage> for Error {
+    fn from(usage: Usage) -> Error {
+        Error::new(Kind::Usage, usage.0)
+    }
+}
 
 /// Selects JSON errors if the command has `--json`.
 pub fn choose_format(matches: &clap::ArgMatches) {
@@ -33,22 +31,22 @@ pub fn choose_format(matches: &clap::ArgMatches) {
     matches.subcommand().iter().for_each(|(_, inner)| choose_format(inner));
 }
 
-pub fn print(error: &anyhow::Error) {
-    let (kind, code) = classify(error);
+pub fn print(error: &Error) {
+    let (kind, code) = classify(error.kind());
     IS_MIXED.fetch_or(*FIRST_CODE.get_or_init(|| code) != code, Ordering::Relaxed);
     match IS_JSON.load(Ordering::Relaxed) {
-        true => kfs_base::errln!("{}", serde_json::json!({ "kind": kind, "message": format!("{error:#}") })),
-        false => kfs_base::errln!("kfs: {error:#}"),
+        true => kfs_base::errln!("{}", serde_json::json!({ "kind": kind, "message": text(error) })),
+        false => kfs_base::errln!("kfs: {}", text(error)),
     }
 }
 
 /// `is_comparison` reserves 1 for differences, as diff(1) does.
-pub fn conclude(result: anyhow::Result<()>, is_comparison: bool) -> ExitCode {
+pub fn conclude(result: Result<()>, is_comparison: bool) -> ExitCode {
     match result {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(error) if error.is::<Differences>() => return ExitCode::FAILURE,
+        Err(error) if error.kind() == Kind::Differs => return ExitCode::FAILURE,
         // A path may have failed before the reader left.
-        Err(error) if matches!(error.downcast_ref(), Some(PrintError::Closed)) => {}
+        Err(error) if error.kind() == (Kind::Output { is_closed: true }) => {}
         Err(error) => print(&error),
     }
     let is_detailed = std::env::var_os("KFS_DETAILED_EXIT_CODES").is_some_and(|value| value == "1");
@@ -60,26 +58,23 @@ pub fn conclude(result: anyhow::Result<()>, is_comparison: bool) -> ExitCode {
     })
 }
 
-/// The kind's name in JSON, and its detailed exit code.
-fn classify(error: &anyhow::Error) -> (&'static str, u8) {
-    // A missing credential or local target must not pass for a missing remote file.
-    let of_secret = error.downcast_ref().and_then(|error| match error {
-        KeyFileError::Io { why, .. } => Some(why),
-        _ => None,
-    });
-    let kind = match error.downcast_ref().or(of_secret).map(io::Error::kind) {
-        Some(io::ErrorKind::NotFound) if error.is::<UnreadableSource>() => ErrorKind::NotFound,
-        Some(io::ErrorKind::PermissionDenied) => ErrorKind::PermissionDenied,
-        _ => engine_kind(error),
-    };
-    match kind {
-        _ if error.is::<Usage>() => ("usage", USAGE),
-        ErrorKind::NotFound => ("not_found", 3),
-        ErrorKind::Unavailable => ("unavailable", 4),
-        ErrorKind::LoginRefused => ("login_refused", 5),
-        ErrorKind::PermissionDenied => ("permission_denied", 6),
-        ErrorKind::QuotaExceeded => ("quota_exceeded", 7),
-        ErrorKind::StorageFull => ("storage_full", 8),
-        _ => ("other", GENERAL),
+/// The error's message and hint.
+pub fn text(error: &Error) -> String {
+    match error.hint() {
+        Some(hint) => format!("{error:#}; {}", hints::words(hint)),
+        None => format!("{error:#}"),
     }
+}
+
+/// The kind's name in JSON, and its detailed exit code.
+fn classify(kind: Kind) -> (&'static str, u8) {
+    let kind = match kind {
+        Kind::Usage => return ("usage", USAGE),
+        // Any other missing local file, such as a credential, must not pass for a missing remote one.
+        Kind::NoSource => ErrorKind::NotFound,
+        Kind::Local(io::ErrorKind::PermissionDenied) => ErrorKind::PermissionDenied,
+        kind => public_kind(kind),
+    };
+    let Presentation { name, code, .. } = present(kind);
+    (name, code)
 }

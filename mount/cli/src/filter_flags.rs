@@ -1,8 +1,8 @@
 //! The flags with which `put`, `get`, `cp`, `rm` and `compare` select files.
 
 use super::failure::Usage;
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::transfer::Filter;
 use kfs_engines::transfer::exclude::Pattern;
 use kfs_sys::rate::parse_size_with_unit;

@@ -8,7 +8,6 @@ use super::failure::Usage;
 use super::list::{to_json, with_path};
 use super::terminal::Terminal;
 use crate::location::Spellings;
-use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use futures_util::StreamExt;
@@ -16,6 +15,7 @@ use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
+use kfs_engines::error::{self, Context, Error, Result, bail, ensure};
 use kfs_engines::remote::{Entry, Syntax, Tree, Visited, Wildcard, walk};
 use kfs_engines::report::Failures;
 use proto::Time;
@@ -161,7 +161,7 @@ impl FindArgs {
         } else {
             let roots = starts.into_iter().map(|entry| Node::Start(Box::new(entry))).collect();
             let visit =
-                async |node| anyhow::Ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
+                async |node| error::ok(failures.check(search.visit(node).await)?.unwrap_or(Visited::leaf(None)));
             walk(roots, &ProgressBar::hidden(), &visit, |entry| print(&entry)).await?;
         }
         std::io::stdout().flush().map_err(PrintError::from)?;
@@ -207,7 +207,7 @@ impl Number {
 }
 
 impl std::str::FromStr for Number {
-    type Err = anyhow::Error;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Number> {
         let (order, digits) = match text.split_at_checked(1) {

@@ -1,8 +1,8 @@
 //! `kfs flush`: waits until all changes of a mount or synced folder are durable.
 
 use crate::location::Origin;
-use anyhow::{Context, Result, anyhow, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Kind, Result, ensure, message};
 use kfs_sys::control::{self, Connection, Hello};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
             if flush_replaced(&hello, deadline)? | wait_for_predecessors(&hello, deadline)? {
                 *mount = control::connect_for(hello.mount.mountpoint())?;
             }
-            mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))?;
+            mount.flush(deadline.saturating_duration_since(Instant::now()))??;
         }
         Target::Folder(dir) => super::sync::flush(dir, deadline)?,
     }
@@ -62,7 +62,7 @@ fn flush_replaced(mount: &Hello, deadline: Instant) -> Result<bool> {
             Ok(Ok(())) => {}
             // Its last file was closed meanwhile.
             Err(_) if earlier.wait_for_end(control::ANSWER_TIMEOUT) => {}
-            failed => failed?.map_err(|why| anyhow!("in the earlier mount (pid {}): {why}", earlier.hello().pid))?,
+            failed => failed?.map_err(|why| message!("in the earlier mount (pid {}): {why}", earlier.hello().pid))?,
         }
     }
     Ok(!pids.is_empty())
@@ -87,7 +87,7 @@ fn find(dir: &Path) -> Result<Target> {
     // Retry after a timeout, because the mount's `timeout=` may be shorter than `--timeout`.
     let origin = loop {
         match Origin::containing(dir) {
-            Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::TimedOut) => {}
+            Err(error) if error.kind() == Kind::Local(io::ErrorKind::TimedOut) => {}
             origin => break origin?,
         }
     };

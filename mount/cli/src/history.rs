@@ -15,6 +15,7 @@ use super::connection;
 use crate::location::Location;
 use kfs_base::escape::shown;
 use kfs_client::connect::Access;
+use kfs_engines::error::Result;
 use kfs_engines::history::glob;
 use std::ffi::OsString;
 use std::slice::from_ref;
@@ -49,7 +50,7 @@ pub(super) enum Command {
     History(usage::HistoryArgs),
 }
 
-pub(super) fn run(command: Command) -> anyhow::Result<()> {
+pub(super) fn run(command: Command) -> Result<()> {
     match command {
         Command::Versions { access, json, author, path } => {
             connection::read(Location::for_history(&access, &[path])?, async |home, paths| {

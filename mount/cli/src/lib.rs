@@ -14,6 +14,7 @@ mod filter_flags;
 mod find;
 mod flush;
 mod help;
+mod hints;
 mod history;
 mod list;
 mod location;
@@ -137,7 +138,7 @@ fn run(args: Vec<OsString>) -> ExitCode {
     }
     // These commands bypass the main parser, which would offer them in completions.
     if args.get(1).is_some_and(|name| name == kfs_client::lending::helper::COMMAND) {
-        return failure::conclude(kfs_client::lending::helper::run(&args[2..]), false);
+        return failure::conclude(kfs_client::lending::helper::run(&args[2..]).map_err(Into::into), false);
     }
     if args.get(1).is_some_and(|name| name == "serve-python") {
         return failure::conclude(kfs_library::python::serve(&args[1..]), false);

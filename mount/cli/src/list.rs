@@ -8,6 +8,7 @@ use indicatif::{BinaryBytes, ProgressBar};
 use kfs_base::escape::{printable, shown};
 use kfs_base::outln;
 use kfs_client::connect::Access;
+use kfs_engines::error::{self, Result};
 use kfs_engines::history::author;
 use kfs_engines::remote::place::{may_link_to_share, shown_mode};
 use kfs_engines::remote::{
@@ -99,7 +100,7 @@ enum Listing {
     Directory(Vec<Row>, Option<(Tree, Ino)>),
 }
 
-pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format, spellings: &Spellings) -> anyhow::Result<()> {
+pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format, spellings: &Spellings) -> Result<()> {
     if let ([path], false) = (paths, format.recursive) {
         return list_one(tree, path, format, spellings).await;
     }
@@ -133,11 +134,11 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format, spelling
             }
         }
         let authors = format.authors(dir.as_ref().map(|(tree, _)| tree), Some(&path), &rows).await?;
-        anyhow::Ok(Visited { output: Some((Some(path), rows, authors)), children })
+        error::ok(Visited { output: Some((Some(path), rows, authors)), children })
     };
     let terminal = Terminal::default();
     let failures = Failures::new(&terminal);
-    let visit = async |node| anyhow::Ok(failures.check(list(node).await)?.unwrap_or(Visited::leaf(None)));
+    let visit = async |node| error::ok(failures.check(list(node).await)?.unwrap_or(Visited::leaf(None)));
     let mut had_heading: Option<bool> = None;
     let emit = |(dir, rows, authors): (Option<OsString>, Vec<Row>, Authors)| {
         let dir = dir.map(|dir| spellings.of(&dir));
@@ -161,12 +162,7 @@ pub(super) async fn ls(tree: &Tree, paths: &[OsString], format: Format, spelling
 }
 
 /// The command's own paths in order, with the directories last.
-async fn sorted(
-    tree: &Tree,
-    paths: &[OsString],
-    format: Format,
-    failures: &Failures<'_>,
-) -> anyhow::Result<Vec<OsString>> {
+async fn sorted(tree: &Tree, paths: &[OsString], format: Format, failures: &Failures<'_>) -> Result<Vec<OsString>> {
     let mut entries = std::pin::pin!(tree.open_all(paths));
     let mut rows = Vec::new();
     while let Some(entry) = entries.next().await {
@@ -176,7 +172,7 @@ async fn sorted(
     Ok(rows.iter().map(|(path, _)| OsStr::from_bytes(path).to_owned()).collect())
 }
 
-async fn list_one(tree: &Tree, path: &OsStr, format: Format, spellings: &Spellings) -> anyhow::Result<()> {
+async fn list_one(tree: &Tree, path: &OsStr, format: Format, spellings: &Spellings) -> Result<()> {
     // Listings up to this size are sorted. Larger ones are streamed to bound memory, unless a flag needs all rows.
     const SORTED_ENTRIES: usize = 100_000;
     let typed = &spellings.of(path);
@@ -256,20 +252,20 @@ impl Format {
     }
 
     /// With --author, looks up all rows at once. `tree` is `None` for a directory that only lists shares.
-    async fn authors(self, tree: Option<&Tree>, dir: Option<&OsStr>, rows: &[Row]) -> anyhow::Result<Authors> {
+    async fn authors(self, tree: Option<&Tree>, dir: Option<&OsStr>, rows: &[Row]) -> Result<Authors> {
         let Some(tree) = tree.filter(|_| self.author) else { return Ok(Authors::new()) };
         if !tree.is_past() {
             // Authors come with versions, and the newest change has no version until a mark shows it.
             tree.session.mark_now().await?;
         }
         let find = async |(name, attr): &Row| {
-            anyhow::Ok(last_writer(tree, &row_path(dir, name), attr).await?.map(|author| (name.clone(), author)))
+            error::ok(last_writer(tree, &row_path(dir, name), attr).await?.map(|author| (name.clone(), author)))
         };
         let stored = rows.iter().filter(|(_, attr)| attr.ino.namespace() == tree.root.namespace());
         Ok(pipeline(stored.map(&find)).await?.into_iter().flatten().collect())
     }
 
-    fn print(self, dir: Option<&OsStr>, name: &[u8], attr: &Attr, written_by: Option<&Author>) -> anyhow::Result<()> {
+    fn print(self, dir: Option<&OsStr>, name: &[u8], attr: &Attr, written_by: Option<&Author>) -> Result<()> {
         if self.json {
             let mut object = with_path(to_json(name, attr), &row_path(dir, name));
             if self.author {
@@ -303,11 +299,11 @@ async fn last_writer(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<Option<Au
 }
 
 /// Prints a listing for the VIEW command of `kfs shell`.
-pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
+pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> Result<()> {
     list_one(remote, path, Format { long, ..Format::default() }, &Spellings::default()).await
 }
 
-pub(super) fn stat(path: &OsStr, attr: &Attr, args: &StatArgs) -> anyhow::Result<()> {
+pub(super) fn stat(path: &OsStr, attr: &Attr, args: &StatArgs) -> Result<()> {
     if args.json {
         return Ok(outln!("{}", with_path(to_json(path.as_bytes(), attr), path))?);
     }

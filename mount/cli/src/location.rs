@@ -18,12 +18,12 @@ pub use login::Connecting;
 pub use origin::Origin;
 pub use spellings::Spellings;
 
-use anyhow::{Result, ensure};
 use argument::{Argument, Start, url};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, load_config};
 use kfs_config::Config;
-use kfs_engines::remote::{Advised, Tree, check_length};
+use kfs_engines::error::{Error, Result, ensure};
+use kfs_engines::remote::{Tree, check_length};
 use kfs_sys::mountinfo;
 use std::cell::OnceCell;
 use std::ffi::OsString;
@@ -281,12 +281,12 @@ impl Location {
     }
 
     /// Adds advice to an error that a misread path may have caused.
-    pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+    pub fn explain(&self, error: Error) -> Error {
         ambiguity::explain_missing(error, self.rooted())
     }
 
     /// Adds advice to a failure to reach the mount or synced folder that an argument enters.
-    fn explain_entrance(&self, error: anyhow::Error) -> anyhow::Error {
+    fn explain_entrance(&self, error: Error) -> Error {
         let Some(argument) = self.arguments.iter().find(|it| matches!(it.start, Start::Entrance(_))) else {
             return error;
         };
@@ -295,7 +295,7 @@ impl Location {
             url(&argument.remote),
             url(&argument.given)
         );
-        Advised::wrap(error, advice)
+        error.with_advice(advice)
     }
 }
 

@@ -13,6 +13,7 @@ use kfs_base::escape::shown;
 use kfs_client::connect::Access;
 use kfs_config::Config;
 use kfs_engines::concatenate;
+use kfs_engines::error::{Result, bail, ensure};
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
 use kfs_engines::remote::{Entry, Remote, Tree};
@@ -57,7 +58,7 @@ pub(super) struct CatArgs {
 
 impl View {
     /// The tree as it is now or at WHEN, and the paths in it that match.
-    pub async fn open(&self, home: &Tree, patterns: &[OsString]) -> anyhow::Result<(Tree, Vec<OsString>)> {
+    pub async fn open(&self, home: &Tree, patterns: &[OsString]) -> Result<(Tree, Vec<OsString>)> {
         let paths = match &self.at {
             _ if self.no_glob => patterns.to_vec(),
             None => home.expand(patterns).await?,
@@ -67,13 +68,13 @@ impl View {
         Ok((past::enter(home, &paths, at, &Terminal::default()).await?, paths))
     }
 
-    fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> anyhow::Result<Location> {
+    fn locate(&self, access: &Access, paths: &[OsString], intent: Intent) -> Result<Location> {
         let location = Location::find(access, paths, intent)?;
         Ok(if self.at.is_some() { location.allowing_past_mount() } else { location })
     }
 
     /// Refuses to download a current file onto itself.
-    pub fn check_download(&self, location: &Location, flags: &Flags, to: &OsStr) -> anyhow::Result<()> {
+    pub fn check_download(&self, location: &Location, flags: &Flags, to: &OsStr) -> Result<()> {
         let mut current = location.translated().filter(|_| self.at.is_none());
         current.try_for_each(|(source, remote)| flags.refuse_same_file(source, to.as_ref(), remote))
     }
@@ -83,8 +84,8 @@ impl View {
         &self,
         access: &Access,
         paths: &[OsString],
-        work: impl AsyncFnOnce(&Tree, &[OsString], &Spellings) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+        work: impl AsyncFnOnce(&Tree, &[OsString], &Spellings) -> Result<()>,
+    ) -> Result<()> {
         let paths = if paths.is_empty() { &[default_path(access)] } else { paths };
         let location = self.locate(access, paths, Intent::Read)?.tuned(Config::for_metadata_only)?;
         let spellings = location.spellings();
@@ -95,11 +96,7 @@ impl View {
     }
 
     /// In a synced folder, the current content is read once sync has sent it.
-    fn read_content(
-        &self,
-        location: Location,
-        work: impl AsyncFnOnce(&Tree, &[OsString]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+    fn read_content(&self, location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
         let mut sync = location.folder_sync();
         if self.at.is_none() {
             sync = crate::sync::stopped::catch_up(sync, &location)?;
@@ -122,9 +119,9 @@ impl CatArgs {
     }
 }
 
-pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
+pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> Result<()> {
     if args.deleted {
-        anyhow::ensure!(args.paths.len() <= 1, "--deleted takes one directory, or one pattern in quotes");
+        ensure!(args.paths.len() <= 1, "--deleted takes one directory, or one pattern in quotes");
         let location = Location::for_history_or_default(&args.access, args.paths.first().cloned())?;
         return connection::read(location, async |home, paths| print_deleted(home, &paths[0], &args).await);
     }
@@ -133,7 +130,7 @@ pub(super) fn ls(WithAt { args, view }: WithAt<LsArgs>) -> anyhow::Result<()> {
     })
 }
 
-pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()> {
+pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> Result<()> {
     let starts = args.paths()?;
     let intent = if args.delete { Intent::Change } else { Intent::Read };
     let location = view.locate(&args.access, &[&starts[..], args.newer.as_slice()].concat(), intent)?;
@@ -151,7 +148,7 @@ pub(super) fn find(WithAt { args, view }: WithAt<FindArgs>) -> anyhow::Result<()
     connection::change(if args.picks_files() { location } else { location.removing(0..starts.len()) }, work)
 }
 
-pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()> {
+pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> Result<()> {
     view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
         let terminal = Terminal::default();
         let failures = Failures::new(&terminal);
@@ -165,16 +162,16 @@ pub(super) fn stat(WithAt { args, view }: WithAt<StatArgs>) -> anyhow::Result<()
     })
 }
 
-pub(super) fn du(WithAt { args, view }: WithAt<DuArgs>) -> anyhow::Result<()> {
+pub(super) fn du(WithAt { args, view }: WithAt<DuArgs>) -> Result<()> {
     view.read_metadata(&args.access, &args.paths, async |tree, paths, spellings| {
         space::du(tree, paths, &args, spellings).await
     })
 }
 
-pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> {
+pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> Result<()> {
     let select = |entry: &Entry| match entry.attr.kind {
         FileKind::File => Ok(args.range(entry.attr.size)),
-        kind => anyhow::bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
+        kind => bail!("{} is a {}; `kfs cat` prints only files", shown(&entry.path), list::kind_name(kind)),
     };
     view.read_content(view.locate(&args.access, &args.paths, Intent::Read)?, async |tree, paths| {
         let terminal = Terminal::default();
@@ -184,7 +181,7 @@ pub(super) fn cat(WithAt { args, view }: WithAt<CatArgs>) -> anyhow::Result<()> 
     })
 }
 
-pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> anyhow::Result<()> {
+pub(super) fn get(WithAt { args, view }: WithAt<GetArgs>) -> Result<()> {
     let (sources, to) = args.split()?;
     let location = view.locate(&args.access, sources, args.flags.download_intent())?;
     let location = location.previewing(args.flags.copy.dry_run);

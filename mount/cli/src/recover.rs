@@ -8,7 +8,6 @@ mod tree;
 mod versions;
 
 use super::list::format_utc;
-use anyhow::Context;
 use kfs_base::escape::printable;
 use kfs_base::outln;
 use kfs_base::print;
@@ -17,6 +16,7 @@ use kfs_client::connect::Access;
 use kfs_client::keyring::Keyring;
 use kfs_client::{Conflict, ContentKeys, JournalConfig, Links, describe, set_aside};
 use kfs_daemon::program::journal_dir;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::Remote;
 use kfs_routing::journals::settle;
 use proto::chunk::ValuePurpose;
@@ -50,7 +50,7 @@ struct Change {
 }
 
 impl Change {
-    fn open(&self, keys: &ContentKeys) -> anyhow::Result<Conflict> {
+    fn open(&self, keys: &ContentKeys) -> Result<Conflict> {
         if let Some(salvaged) = &self.salvaged {
             return Ok(salvaged.clone());
         }
@@ -60,7 +60,7 @@ impl Change {
     }
 }
 
-pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
+pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> Result<()> {
     let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
     let shares = remote.client.account().shares().await?;
     for share in shares.iter().filter(|share| share.role.is_none()) {
@@ -142,17 +142,17 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         Some(_) => print_line(format_args!("the saved conflicts are kept until you delete them"))?,
         None => outln!("run `kfs recover DIR` to write the saved content to DIR")?,
     }
-    anyhow::ensure!(
+    ensure!(
         damaged == 0,
         "damaged files ({damaged}) may have held further changes, so any recovered file may be incomplete; check them"
     );
-    anyhow::ensure!(failed == 0, "{failed} items could not be recovered");
+    ensure!(failed == 0, "{failed} items could not be recovered");
     Ok(())
 }
 
 /// Recreates the files, directories and symlinks of `changes` below `to`. Continues after a failed item, and returns
 /// the number of missing items.
-fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<usize> {
+fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> Result<usize> {
     let mut names = Names::default();
     for change in changes {
         names.add_links(&change.links);
@@ -161,7 +161,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
     std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     let named = names.still_named();
     let (mut tree, mut missing) = (Tree::new(to, names), 0);
-    let mut report = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
+    let mut report = |ino: Ino, done: Result<(PathBuf, usize)>, remark: &str| match done {
         Ok((path, missing_pieces)) => {
             missing += missing_pieces;
             print_line(format_args!("recovered {}{remark}", printable(path.as_os_str().as_bytes())))

@@ -3,11 +3,11 @@
 use super::connection;
 use super::terminal::Terminal;
 use crate::location::Location;
-use anyhow::{Context, Result};
 use indicatif::BinaryBytes;
 use kfs_base::outln;
 use kfs_client::connect::Access;
 use kfs_daemon::program::journal_dir;
+use kfs_engines::error::{self, Context, Result};
 use kfs_engines::history::original;
 use kfs_engines::remote::place::{path_of, share_path};
 use kfs_engines::remote::{Tree, pipeline};
@@ -235,7 +235,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
         );
     }
     let (resets, mut problems) = (Resets::find(home, &shares).await?, BTreeSet::new());
-    let find_folder = async |share: &ShareInfo| anyhow::Ok((share.namespace, folder::path(home, share).await?));
+    let find_folder = async |share: &ShareInfo| error::ok((share.namespace, folder::path(home, share).await?));
     let mut folders = BTreeMap::from_iter(pipeline(shares.iter().map(&find_folder)).await?);
     for share in &shares {
         let Some(role) = share.role else { continue };

@@ -13,17 +13,16 @@ use super::read::{View, WithAt};
 use super::terminal::Terminal;
 use super::transfer::{download, locate_upload, refuse_same_file, upload};
 use crate::location::{Intent, Location, as_url, default_path, default_target, from_root};
-use anyhow::{Context, Result, bail, ensure};
 use input::Input;
 use kfs_base::escape::shown;
 use kfs_base::outln;
-use kfs_base::print::PrintError;
 use kfs_client::connect::Access;
 use kfs_config::Config;
-use kfs_engines::remote::{Remote, RemoteError, Tree};
+use kfs_engines::error::{Context, Error, Kind, Result, bail, ensure, message};
+use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::{self, Uploaders, is_standard_input};
 use paths::{WorkingDir, ends_with_dots, expand_home, expand_local};
-use proto::message::FileKind;
+use proto::message::{FileKind, Refusal};
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 use std::path::Path;
@@ -64,17 +63,17 @@ impl Shell<'_> {
                 let done = match syntax::parse(line) {
                     Ok(Line::Nothing) => continue,
                     Ok(Line::Command(command)) if matches!(*command, Command::Quit) => break 'input,
-                    Ok(Line::Help(text)) => outln!("{text}").map_err(anyhow::Error::from),
+                    Ok(Line::Help(text)) => outln!("{text}").map_err(Error::from),
                     Ok(Line::Command(command)) => Box::pin(self.execute(*command)).await,
                     Ok(Line::Plain(command)) => Box::pin(self.execute_plain(command)).await,
-                    Err(reason) => Err(anyhow::anyhow!(reason)),
+                    Err(reason) => Err(reason.into()),
                 };
                 // A closed stdout does not count as a failed command.
                 if let Err(error) = explained(self.remote, done).await
-                    && !matches!(error.downcast_ref(), Some(PrintError::Closed))
+                    && error.kind() != (Kind::Output { is_closed: true })
                 {
                     failed += 1;
-                    kfs_base::errln!("{error:#}");
+                    kfs_base::errln!("{}", crate::failure::text(&error));
                     if syntax::command_name(line) == "cd" {
                         ensure!(is_interactive, "cd failed, so the rest of the script did not run");
                         input.discard_typed_ahead().await?;
@@ -186,7 +185,7 @@ impl Shell<'_> {
             }
             PlainCommand::View { name } => {
                 let name = self.checked(&name.unwrap_or_else(|| self.here()), Intent::Read).await?;
-                list::print(remote, &name, true).await.or_else(|error| explain_error("VIEW", Err(error.downcast()?)))
+                explain_error("VIEW", list::print(remote, &name, true).await)
             }
         }
     }
@@ -219,10 +218,11 @@ fn refuse_standard_input<'p>(command: &str, mut inputs: impl Iterator<Item = &'p
 }
 
 /// Rewords "not found" and "not permitted" for the shell, and adds the command's name to any error.
-fn explain_error<T>(command: &str, found: Result<T, RemoteError>) -> Result<T> {
-    found.map_err(|error| match error {
-        RemoteError::NotFound { path } => anyhow::anyhow!("{command}: there is no remote file {path}"),
-        RemoteError::NotPermitted { path } => anyhow::anyhow!("{command}: no permission for {path}"),
-        other => anyhow::Error::from(other).context(command.to_owned()),
+fn explain_error<T>(command: &str, found: Result<T, impl Into<Error>>) -> Result<T> {
+    found.map_err(Into::into).map_err(|error: Error| match (error.kind(), error.path()) {
+        (Kind::NotFound, Some(path)) => message!("{command}: there is no remote file {path}"),
+        (Kind::Refused(Refusal::NotPermitted), Some(path)) => message!("{command}: no permission for {path}"),
+        (_, Some(_)) => error.context(command),
+        (_, None) => error,
     })
 }

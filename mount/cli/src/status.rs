@@ -3,13 +3,12 @@
 mod mount;
 
 use crate::location::{Origin, is_inside};
-use anyhow::Context;
 use kfs_base::escape::shown;
 use kfs_base::outln;
-use kfs_base::print::PrintError;
 use kfs_client::{set_aside, unheld_journals};
 use kfs_daemon::mounted::MountStatus;
 use kfs_daemon::program::{MOUNT_RETRY_INTERVAL, journal_dir};
+use kfs_engines::error::{Context, Kind, Result, bail};
 use kfs_sync::status::Report;
 use kfs_sync::status::path::PathState;
 use kfs_sys::control::waiting::{self, WaitingMount};
@@ -40,7 +39,7 @@ pub(super) struct StatusArgs {
     dir: Option<PathBuf>,
 }
 
-pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
+pub(super) fn run(mut args: StatusArgs) -> Result<()> {
     if args.dir.is_none() && !args.all && !args.json && is_inside() {
         args.dir = Some(".".into());
     }
@@ -83,7 +82,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     if args.dir.is_none() && !args.json {
         // An unreadable journal directory must not prevent listing the mounts.
         if let Some(Err(error)) = journal_dir().map(|dir| print_leftovers(&dir)) {
-            if error.is::<PrintError>() {
+            if matches!(error.kind(), Kind::Output { .. }) {
                 return Err(error);
             }
             kfs_base::errln!("kfs: {error:#}");
@@ -127,7 +126,7 @@ fn folder_above(path: &Path) -> Option<Origin> {
 }
 
 /// A directory that sync does not leave out gets the status of its folder.
-fn print_path(dir: &Path, given: &Path, mut report: Report, args: &StatusArgs) -> anyhow::Result<()> {
+fn print_path(dir: &Path, given: &Path, mut report: Report, args: &StatusArgs) -> Result<()> {
     let inner = super::sync::path_in(dir, given)?;
     if inner.as_os_str().is_empty() || given == Path::new(".") {
         return print_folder(&report, args);
@@ -135,18 +134,18 @@ fn print_path(dir: &Path, given: &Path, mut report: Report, args: &StatusArgs) -
     report.path = super::sync::stopped::path_status(dir, &inner, &report)?;
     let is_dir = dir.join(&inner).symlink_metadata().is_ok_and(|meta| meta.is_dir());
     match &report.path {
-        None => anyhow::bail!("cannot find {} in the folder {}", shown(&inner), shown(dir)),
+        None => bail!("cannot find {} in the folder {}", shown(&inner), shown(dir)),
         Some(status) if !args.json && (!is_dir || status.state == PathState::Ignored) => Ok(outln!("{status}")?),
         Some(_) => print_folder(&report, args),
     }
 }
 
-fn print_folder(report: &Report, args: &StatusArgs) -> anyhow::Result<()> {
+fn print_folder(report: &Report, args: &StatusArgs) -> Result<()> {
     Ok(outln!("{}", if args.json { serde_json::to_string(report)? } else { report.text(args.verbose) })?)
 }
 
 /// Reports the journals and conflicts that earlier mounts have left in `dir`.
-fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
+fn print_leftovers(dir: &Path) -> Result<()> {
     let context = || format!("cannot look for journals in {}", dir.display());
     for journal in unheld_journals(dir).with_context(context)? {
         outln!(
@@ -161,7 +160,7 @@ fn print_leftovers(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn show(connection: &mut Connection, args: &StatusArgs) -> anyhow::Result<String> {
+fn show(connection: &mut Connection, args: &StatusArgs) -> Result<String> {
     let place = control::mounted_at(connection)?;
     let status = connection.status()?;
     let hello = connection.hello();

@@ -8,16 +8,14 @@ mod waits;
 
 use super::terminal::Terminal;
 use crate::location::{Intent, Location, as_url};
-use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::connect::{Access, Login};
+use kfs_engines::error::{Context, Error, Kind, Result, ensure, message};
 use kfs_engines::transfer::flow::Rate;
 use kfs_sync::status::commands::Answer;
 use kfs_sync::status::outcome::{Goal, judge};
 use kfs_sync::status::{self, Monitor};
-use kfs_sync::{
-    Decision, Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare,
-};
+use kfs_sync::{Decision, Direction, Folder, Options, Pairing, Request, Selection, connect, is_in_mount, prepare};
 use kfs_sys::signals::Signals;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -28,10 +26,6 @@ use waits::Waits;
 
 /// How long a flush may outlast its timeout to end its session.
 const LOGOUT_TIME: Duration = Duration::from_secs(2);
-
-#[derive(Debug, thiserror::Error)]
-#[error("interrupted")]
-struct Interrupted;
 
 #[derive(clap::Args, Default)]
 #[command(group(clap::ArgGroup::new("answer").args(["allow_deletes", "undo_deletes", "allow_uploads"]).multiple(true)))]
@@ -264,7 +258,7 @@ fn sync(args: &SyncArgs, goal: Goal, flush_deadline: Option<Instant>) -> Result<
                     folders::register(&dir);
                     started.run().await
                 };
-                if !result.as_ref().is_err_and(|error| error.is::<RootShared>()) {
+                if !result.as_ref().is_err_and(|error| error.kind() == Kind::RootShared) {
                     return result;
                 }
                 syncer = None;
@@ -293,15 +287,15 @@ fn sync(args: &SyncArgs, goal: Goal, flush_deadline: Option<Instant>) -> Result<
     monitor.stop_serving();
     result?;
     if args.once && !args.dry_run {
-        judge(&monitor, goal).map_err(|why| anyhow!(why))?;
+        judge(&monitor, goal)?;
     }
     Ok(())
 }
 
-async fn expire(deadline: Option<Instant>) -> anyhow::Error {
+async fn expire(deadline: Option<Instant>) -> Error {
     let Some(deadline) = deadline else { return std::future::pending().await };
     tokio::time::sleep_until(deadline.into()).await;
-    anyhow!("timed out, and no sync is running; repeat the command with a longer --timeout")
+    message!("timed out, and no sync is running; repeat the command with a longer --timeout")
 }
 
 fn given<T>(flags: impl IntoIterator<Item = (bool, T)>) -> impl Iterator<Item = T> {
@@ -332,5 +326,5 @@ pub(super) fn path_in(dir: &Path, path: &Path) -> Result<PathBuf> {
 }
 
 fn interrupted(options: &Options) -> Result<()> {
-    if options.keeps_running() { Ok(()) } else { bail!(Interrupted) }
+    if options.keeps_running() { Ok(()) } else { Err(Error::new(Kind::Interrupted, "interrupted")) }
 }

@@ -1,11 +1,13 @@
 //! Shows the engines' notices and progress on stderr, and asks for consent.
 
+use crate::hints;
 use futures_util::future::BoxFuture;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use kfs_base::consent;
 use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use kfs_base::print::PrintError;
+use kfs_engines::error::{Error, Hint, Result};
 use kfs_engines::job::{Change, Effect};
 use kfs_engines::report::{Reporter, Work};
 use std::sync::Mutex;
@@ -40,8 +42,17 @@ impl Terminal {
         }
     }
 
+    /// [`Reporter::confirm`] with a remedy in the command's own words.
+    pub async fn ask(&self, effect: String, remedy: impl Into<String>) -> Result<()> {
+        let has_yes = self.has_yes;
+        let remedy = remedy.into();
+        // The session must stay alive while the user thinks.
+        let require = move || consent::require(has_yes, &effect, &remedy);
+        Ok(tokio::task::spawn_blocking(require).await??)
+    }
+
     /// Fails if a change could not be printed.
-    pub fn check_output(&self) -> anyhow::Result<()> {
+    pub fn check_output(&self) -> Result<()> {
         lock(&self.unprinted).take().map_or(Ok(()), |error| Err(error.into()))
     }
 }
@@ -51,15 +62,16 @@ impl Reporter for Terminal {
         self.bars.suspend(|| kfs_base::errln!("kfs: {text}"));
     }
 
-    fn failure(&self, error: &anyhow::Error) {
+    fn advise(&self, text: String, hint: Hint) {
+        self.notice(format!("{text}; {}", hints::words(&hint)));
+    }
+
+    fn failure(&self, error: &Error) {
         self.bars.suspend(|| super::failure::print(error));
     }
 
-    fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, anyhow::Result<()>> {
-        let (has_yes, remedy) = (self.has_yes, remedy.to_owned());
-        // The session must stay alive while the user thinks.
-        let require = move || consent::require(has_yes, &effect, &remedy);
-        Box::pin(async move { Ok(tokio::task::spawn_blocking(require).await??) })
+    fn confirm(&self, effect: String, remedy: Hint) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.ask(effect, hints::words(&remedy)))
     }
 
     fn progress(&self, work: Work) -> ProgressBar {

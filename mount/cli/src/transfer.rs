@@ -6,12 +6,11 @@ use super::own_files;
 use super::terminal::Terminal;
 use super::transfer_flags::{CopyFlags, Transfer};
 use crate::location::{Intent, Location, default_target, from_root};
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::Access;
 use kfs_config::Config;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::{Remote, Tree, means_directory, strip_scheme};
-use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::{self, Options, STANDARD, TargetMode, Uploaders, is_standard_input};
 use proto::message::FileKind;
@@ -248,9 +247,5 @@ async fn confirm_target(
     let (remote, source) = (shown(from_root(remote)), shown(&sources[0]));
     let effect =
         format!("the target {} {doubt} ({advice}). This {action} the remote {remote} with {source}", shown(to));
-    Terminal::default()
-        .with_yes(has_yes)
-        .confirm(effect, "add -T to confirm that")
-        .await
-        .context("nothing was uploaded")
+    Terminal::default().with_yes(has_yes).ask(effect, "add -T to confirm that").await.context("nothing was uploaded")
 }

@@ -3,9 +3,9 @@
 use super::failure::Usage;
 use super::filter_flags::{FilterFlags, NOTHING_INCLUDED};
 use super::terminal::Terminal;
-use anyhow::{Context, Result, bail, ensure};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result, bail, ensure};
 use kfs_engines::job::{Change, Totals};
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::{FileList, Options, TargetMode, is_standard_input};
@@ -140,7 +140,7 @@ impl CopyFlags {
         let terminal = Terminal::new(self.quiet).with_yes(self.yes);
         if self.no_clobber && self.delete && !self.dry_run {
             let remedy = "use --dry-run for a preview, or add --yes";
-            terminal.confirm(NOT_A_PREVIEW.to_owned(), remedy).await.context("nothing was changed")?;
+            terminal.ask(NOT_A_PREVIEW.to_owned(), remedy).await.context("nothing was changed")?;
         }
         let print = |change: Change<'_>| terminal.print_change(change);
         let totals = Totals::default();

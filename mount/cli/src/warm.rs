@@ -2,10 +2,10 @@
 
 use super::terminal::Terminal;
 use crate::location::Origin;
-use anyhow::{Context, Result, bail};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use kfs_daemon::warm::{Warmed, warm};
+use kfs_engines::error::{Context, Result, bail};
 use std::path::PathBuf;
 
 #[derive(clap::Args)]
@@ -30,7 +30,7 @@ pub(super) fn run(args: &WarmArgs) -> Result<()> {
 fn warm_path(args: &WarmArgs) -> Result<Warmed> {
     let path = args.path.canonicalize()?;
     match Origin::containing(&path)? {
-        Some(Origin::Mount(_)) => warm(&path, &Terminal::new(args.quiet)),
+        Some(Origin::Mount(_)) => Ok(warm(&path, &Terminal::new(args.quiet))?),
         Some(Origin::Folder { .. }) => {
             bail!("it is in a synced folder, which has no cache; `kfs flush` brings it up to date")
         }

@@ -10,6 +10,7 @@ use kfs_base::escape::{printable, shown};
 use kfs_base::{errln, outln};
 use kfs_client::connect::Access;
 use kfs_config::Config;
+use kfs_engines::error::{Error, Result, bail};
 use kfs_engines::history::author;
 use kfs_engines::history::when::local_time;
 use kfs_engines::remote::Remote;
@@ -49,7 +50,7 @@ pub(super) struct WatchArgs {
     pub path: OsString,
 }
 
-pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
+pub(super) fn run(mut args: WatchArgs) -> Result<()> {
     // A misread path would publish the names in another directory.
     let intent = if args.publish.is_some() { Intent::Select } else { Intent::Read };
     let location = Location::find(&args.access, from_ref(&args.path), intent)?.tuned(Config::for_metadata_only)?;
@@ -60,7 +61,7 @@ pub(super) fn run(mut args: WatchArgs) -> anyhow::Result<()> {
     }
 }
 
-async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
+async fn print(home: &Remote, args: &WatchArgs) -> Result<()> {
     let mut watch = open(home, args, args.since).await?;
     errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
     loop {
@@ -68,14 +69,14 @@ async fn print(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
             Ok(change) => outln!("{}", format(&change, args))?,
             Err(error) if error.is_reset() => {
                 outln!("{}", if args.json { r#"{"kind":"reset"}"# } else { "reset" })?;
-                anyhow::bail!("{error}; watch again without --since, then rescan the files");
+                bail!("{error}; watch again without --since, then rescan the files");
             }
             Err(error) => return Err(flatten(error)),
         }
     }
 }
 
-async fn open(home: &Remote, args: &WatchArgs, since: Option<FeedCursor>) -> anyhow::Result<Watch> {
+async fn open(home: &Remote, args: &WatchArgs, since: Option<FeedCursor>) -> Result<Watch> {
     let select = if args.closed { Select::Finished } else { Select::All };
     // Brokers see the names, which the owner may not expect of files that members write.
     let folders = if args.publish.is_none() || args.with_shares { Folders::Included } else { Folders::Omitted };
@@ -83,7 +84,7 @@ async fn open(home: &Remote, args: &WatchArgs, since: Option<FeedCursor>) -> any
 }
 
 /// Unwraps a `RemoteError`, so that the caller can recognise it and add advice.
-fn flatten(error: WatchError) -> anyhow::Error {
+fn flatten(error: WatchError) -> Error {
     match error {
         WatchError::Remote(error) => error.into(),
         error => error.into(),

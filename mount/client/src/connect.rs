@@ -14,7 +14,7 @@ use kfs_config::{Config, ConfigError, Options};
 use kfs_kafka::{KafkaLog, KafkaSettings};
 use proto::clock::Clock;
 use proto::keys::KeyFileError;
-use proto::log::Log;
+use proto::log::{Log, LogError};
 use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use std::io::IsTerminal;
@@ -124,7 +124,7 @@ impl Login {
     }
 
     /// Connects to the brokers and makes the client's configuration. Blocks for at most the timeout.
-    pub fn connect(self) -> anyhow::Result<ClientConfig> {
+    pub fn connect(self) -> Result<ClientConfig, LogError> {
         let log = KafkaLog::connect_for_login(self.kafka.clone())?;
         Ok(self.with_log(Arc::new(log)))
     }

@@ -80,7 +80,7 @@ enum Event {
 }
 
 /// [`Login::connect`] through a host of the same login. Starts a helper if there is no host, and else connects itself.
-pub fn borrow_or_connect(login: Login) -> anyhow::Result<Start> {
+pub fn borrow_or_connect(login: Login) -> Result<Start, ConnectError> {
     let (config, loan) = match find_host(&login)? {
         Some((guest, loan)) => (login.with_log(Arc::new(guest)), Some(Loan { state: None, ..loan })),
         None => (login.connect()?, None),
@@ -127,7 +127,7 @@ fn key_of(login: &Login) -> Option<String> {
     Some(blake3::keyed_hash(&key, &serde_json::to_vec(&settings).ok()?).to_hex()[..16].to_owned())
 }
 
-fn find_host(login: &Login) -> anyhow::Result<Option<(Guest, Loan)>> {
+fn find_host(login: &Login) -> Result<Option<(Guest, Loan)>, ConnectError> {
     let Some(key) = key_of(login) else { return Ok(None) };
     let (mut own, mut hosts) = (KafkaLog::unconnected(login.kafka.clone()), Vec::from_iter(logins::connect_all(&key)));
     let (linger, mut has_started) = (helper::linger()?, false);
@@ -147,9 +147,9 @@ fn find_host(login: &Login) -> anyhow::Result<Option<(Guest, Loan)>> {
                 return Ok(Guest::start(channel, Some(own), &loan).map(|guest| (guest, loan)));
             }
             // Another attempt would count as another guess.
-            Err(error @ ConnectError::WrongLogin { .. }) if has_started => return Err(error.into()),
+            Err(error @ ConnectError::WrongLogin { .. }) if has_started => return Err(error),
             Err(ConnectError::Lender { .. }) => {}
-            Err(error) if started.elapsed() >= login.timeout => return Err(error.into()),
+            Err(error) if started.elapsed() >= login.timeout => return Err(error),
             // The failure may be the host's alone.
             Err(_) => {}
         }

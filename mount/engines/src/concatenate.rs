@@ -1,10 +1,10 @@
 //! Writes files to one output in order, like `cat`. Small files download ahead, and large ones stream in their turn.
 
-use crate::remote::{Entry, Tree, is_connection_failure};
+use crate::error::Result;
+use crate::remote::{Entry, Tree};
 use crate::report::Failures;
 use crate::transfer::flow::Rate;
 use crate::transfer::write_range;
-use anyhow::Result;
 use futures_util::{StreamExt, stream};
 use kfs_base::print::PrintError;
 use std::ffi::OsString;
@@ -61,7 +61,7 @@ async fn read_ahead(file: &Entry, range: Range<u64>) -> Result<Option<Vec<u8>>> 
     let mut unused = &mut content[..];
     match write_range(file, range, Rate::default(), &mut unused).await {
         Ok(()) if unused.is_empty() => Ok(Some(content)),
-        Err(error) if is_connection_failure(&error) => Err(error),
+        Err(error) if error.kind().is_connection_failure() => Err(error),
         _ => Ok(None),
     }
 }

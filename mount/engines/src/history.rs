@@ -20,6 +20,7 @@ pub mod undelete;
 pub mod versions;
 pub mod when;
 
+use crate::error::{Error, message};
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{is_generated, is_moved};
 use proto::Name;
@@ -32,12 +33,12 @@ pub fn is_internal(name: &Name) -> bool {
 }
 
 /// Explains why the server refused to erase history.
-pub async fn explain_refusal(session: &Session, error: SessionError) -> anyhow::Error {
+pub async fn explain_refusal(session: &Session, error: SessionError) -> Error {
     if let SessionError::Refused(Refusal::NotPermitted) = error
         && let Ok(usage) = session.manage(HistoryRequest::Usage).await
         && let Some(status) = usage.status.filter(|status| status.protect_ms > 0)
     {
-        return anyhow::anyhow!(
+        return message!(
             "the history of the last {} is protected; an administrator can change that with `kfs-server user history`",
             duration_text(status.protect_ms)
         );

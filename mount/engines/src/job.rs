@@ -19,10 +19,10 @@ pub use node::{Check, Node, Place, Source, mtime_of, only_mtime};
 pub use removal::Removal;
 pub use spelling::ensure_spelled;
 
+use crate::error::{Error, Result};
 use crate::remote::listings::Listings;
 use crate::remote::{RemoteError, files_in_flight};
 use crate::report::{Failures, Reporter};
-use anyhow::{Error, Result};
 use indicatif::ProgressBar;
 use plan::{Attributes, Facts, Policy};
 use proto::Name;

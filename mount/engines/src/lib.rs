@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Engines parse no flags and print nothing: they report through [`report::Reporter`].
+//! * Engines name no flags and print nothing: they report through [`report::Reporter`] and [`error::Error`].
 //! * A transferred file gets its name only when it is complete, so readers see the old content or the new.
 //! * Paths start at the user's root. Only links to shares are followed.
 //!
@@ -15,6 +15,7 @@
 
 pub mod arguments;
 pub mod concatenate;
+pub mod error;
 pub mod history;
 pub mod job;
 pub mod moves;

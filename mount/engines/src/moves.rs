@@ -1,10 +1,10 @@
 //! Moves many entries at once, like `mv`: by a rename, or by a copy across a share's boundary.
 
 use crate::arguments::in_order;
+use crate::error::{Result, ensure};
 use crate::history::restore::{Leftovers, Target, is_unfinished_move, move_across};
 use crate::remote::{RemoteError, Tree, child, names, no_directory};
 use crate::report::Reporter;
-use anyhow::{Result, ensure};
 use futures_util::Stream;
 use kfs_base::escape::shown;
 use proto::Name;

@@ -26,14 +26,14 @@ mod wildcard;
 pub use each_share::in_each_share;
 pub use edit::{Destination, Move, new_inode, umask};
 pub use entry::{Child, Entry, MAX_LINKS};
-pub use error::{Advised, RemoteError, no_directory, wrong};
+pub use error::{RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use glob::Pattern;
 pub use path::{
     MAX_PATH_BYTES, MOVED_PREFIX, RESTORE_PREFIX, SCHEME, TEMPORARY_PREFIX, check_length, child, is_generated,
     is_moved, is_temporary, join, means_directory, moved_name, names, path_of, strip_scheme,
 };
-pub use pipeline::{REQUESTS_IN_FLIGHT, files_in_flight, is_connection_failure, pipeline};
+pub use pipeline::{REQUESTS_IN_FLIGHT, files_in_flight, pipeline};
 pub(crate) use remove::refuse_dot;
 pub use transient::{is_short_lived, is_transient};
 pub(crate) use tree::{ExtentPage, Fetch, MOVE_XATTR_PREFIX, disarmed};
@@ -43,7 +43,7 @@ pub use virtual_dirs::{VIRTUAL_INO, virtual_attr};
 pub use walk::{VISITS_IN_FLIGHT, Visited, gather, walk};
 pub use wildcard::{Syntax, Wildcard};
 
-use kfs_client::{Client, Start};
+use kfs_client::{Client, ConnectError, Start};
 use session::Session;
 use std::ffi::OsStr;
 
@@ -63,7 +63,7 @@ impl std::ops::Deref for Remote {
 }
 
 impl Remote {
-    pub async fn connect(start: impl Into<Start>) -> Result<Remote, RemoteError> {
+    pub async fn connect(start: impl Into<Start>) -> Result<Remote, ConnectError> {
         let client =
             Client::connect_with_state(start, kfs_client::state_dir()).await.map_err(kfs_client::kafka::root_cause)?;
         Ok(Remote { tree: Tree::live(Session(client.clone()), client.root()), client })

@@ -1,29 +1,31 @@
 //! How engines report to their caller. They print nothing themselves.
 
-use crate::remote::{is_connection_failure, is_short_lived};
-use anyhow::{Error, Result};
+use crate::error::{Error, Hint, Kind, Result};
+use crate::remote::is_short_lived;
 use futures_util::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use kfs_base::consent::NoConsent;
 use kfs_base::escape::shown;
-use kfs_base::print::PrintError;
 use std::cell::{Cell, RefCell};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::Path;
 
 pub trait Reporter: Send + Sync {
     /// One line for the user, with names already escaped.
     fn notice(&self, text: String);
+
+    /// A notice that a command continues with the hint.
+    fn advise(&self, text: String, _: Hint) {
+        self.notice(text);
+    }
 
     /// One path has failed, and the command continues.
     fn failure(&self, error: &Error) {
         self.notice(format!("{error:#}"));
     }
 
-    /// Fails unless the user consents to a loss. The arguments are those of [`kfs_base::consent::require`].
-    fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, Result<()>> {
-        let refusal = NoConsent::Unanswered { effect, remedy: remedy.to_owned() };
-        Box::pin(std::future::ready(Err(refusal.into())))
+    /// Fails unless the user consents to a loss. `effect` is a clause such as "this deletes 3 files".
+    fn confirm(&self, effect: String, remedy: Hint) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Err(Error::other(effect).with_hint(remedy))))
     }
 
     /// A counter that the engine advances, and drops when the work ends.
@@ -48,12 +50,11 @@ impl Work {
     }
 }
 
-/// The context of a failure whose source was removed after it was listed.
-#[derive(Debug, thiserror::Error)]
-#[error("{} has vanished", shown(.path))]
-pub struct Vanished {
-    pub path: PathBuf,
-    pub is_dir: bool,
+/// Marks the failure of a source that was removed after it was listed.
+pub fn vanished(error: Error, path: &Path, is_dir: bool) -> Error {
+    let is_short_lived = !is_dir && is_short_lived(path.file_name().unwrap_or_default().as_bytes());
+    let path = shown(path);
+    error.context(format!("{path} has vanished")).with_kind(Kind::Vanished { is_short_lived }).with_path(path)
 }
 
 /// Lets a command continue after a path has failed. The last failure becomes its result, and the others are reported.
@@ -76,27 +77,28 @@ impl<'a> Failures<'a> {
 
     /// Notes the result for one path. Fails only if the connection or the output has failed, which ends the command.
     pub fn check<T>(&self, result: Result<T, impl Into<Error>>) -> Result<Option<T>> {
-        match result.map_err(Into::<Error>::into) {
+        let error: Error = match result {
             Ok(value) => return Ok(Some(value)),
-            Err(error) if is_connection_failure(&error) || error.is::<PrintError>() || (self.is_fatal)(&error) => {
-                return Err(error);
-            }
-            Err(error) => self.add(error),
+            Err(error) => error.into(),
+        };
+        let kind = error.kind();
+        if kind.is_connection_failure() || matches!(kind, Kind::Output { .. }) || (self.is_fatal)(&error) {
+            return Err(error);
         }
+        self.add(error);
         Ok(None)
     }
 
     pub fn add(&self, error: Error) {
-        if let Some(Vanished { path, is_dir: false }) = error.downcast_ref()
-            && is_short_lived(path.file_name().unwrap_or_default().as_bytes())
-        {
-            return;
+        match error.kind() {
+            Kind::Vanished { is_short_lived: true } => return,
+            Kind::Vanished { is_short_lived: false } => {}
+            _ => self.is_serious.set(true),
         }
-        self.is_serious.update(|is_serious| is_serious || !error.is::<Vanished>());
         self.last.replace(Some(error)).iter().for_each(|earlier| self.reporter.failure(earlier));
     }
 
-    /// Whether a path has failed that has not just [`Vanished`].
+    /// Whether a path has failed that has not just [`vanished`].
     pub fn is_serious(&self) -> bool {
         self.is_serious.get()
     }

@@ -33,15 +33,17 @@ pub mod writers;
 
 pub use file_list::FileList;
 pub use filter::Filter;
-pub use put::{UnreadableSource, Uploaders};
+pub use put::Uploaders;
 pub use run::{Direction, Transfer, get, get_one, put, put_one};
 pub use stream::{is_standard_input, write_entry, write_range};
 pub use target::TargetMode;
 
+use crate::error::{Error, Kind};
 use crate::job::plan::{Existing, Extras, Policy};
 use crate::job::{Change, Settings, Totals};
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, is_generated, umask};
+use kfs_base::escape::shown;
 use proto::chunk::CHUNK_BYTES;
 use std::ffi::OsStr;
 use std::io::Read;
@@ -154,8 +156,13 @@ fn age_of(meta: &std::fs::Metadata) -> Duration {
     (UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32)).elapsed().unwrap_or_default()
 }
 
-fn with_path(path: &OsStr, error: anyhow::Error) -> anyhow::Error {
-    error.downcast::<SessionError>().map_or_else(|other| other, |error| RemoteError::call(path)(error).into())
+fn with_path(path: &OsStr, error: Error) -> Error {
+    match error.kind() {
+        _ if error.path().is_some() => error,
+        Kind::Refused(refusal) => RemoteError::call(path)(SessionError::Refused(refusal)).into(),
+        Kind::Call(_) => error.context(shown(path)).with_path(shown(path)),
+        _ => error,
+    }
 }
 
 fn dir_of(path: &Path) -> &Path {

@@ -13,7 +13,7 @@ pub use finished::{Arrival, arrivals, is_hidden, is_unclosed};
 pub use moved::MovedTree;
 pub use saved::SavedCursor;
 
-use crate::remote::session::{Cause, SessionError};
+use crate::error::{Error, Kind};
 use crate::remote::{Entry, Remote, RemoteError, Tree, hide_paths, is_moved};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -53,6 +53,18 @@ pub enum WatchError {
     Remote(#[from] RemoteError),
 }
 
+impl From<WatchError> for Error {
+    fn from(error: WatchError) -> Error {
+        match error {
+            WatchError::Remote(error) => error.into(),
+            WatchError::Expired(_)
+            | WatchError::Diverged(_)
+            | WatchError::BecameShare(_)
+            | WatchError::ShareMoved(_) => Error::with_source(Kind::CursorLost, error),
+        }
+    }
+}
+
 impl WatchError {
     /// Whether the watch has lost its place, so that only a scan finds the files that it has missed.
     pub fn is_reset(&self) -> bool {
@@ -60,10 +72,7 @@ impl WatchError {
     }
 
     pub fn is_transient(&self) -> bool {
-        let WatchError::Remote(RemoteError::Failed { why: SessionError::Failed(failure), .. }) = self else {
-            return false;
-        };
-        matches!(failure.cause, Cause::Transient)
+        matches!(self, WatchError::Remote(RemoteError::Failed { why, .. }) if why.kind().is_outage())
     }
 }
 

@@ -1,17 +1,19 @@
 //! The runtime and the sessions that a handle shares with its streams.
 
 use super::{Error, ErrorKind, Result};
+use crate::error::{error_at, located};
 use kfs_base::mutex::lock;
+use kfs_client::LossMark;
 use kfs_client::connect::{Access, Login, load_config};
 use kfs_client::lending::borrow_or_connect;
-use kfs_client::{LossMark, LostChanges, Unconfirmed};
+use kfs_engines::error::{self as engines, Kind, ensure, message};
 use kfs_engines::moves::Crossings;
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Remote, Tree};
 use kfs_engines::transfer::Uploaders;
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::upload::Uploader;
-use proto::message::{Op, View};
+use proto::message::{Op, Refusal, View};
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -57,7 +59,7 @@ pub struct Transfer {
 
 impl Connection {
     pub fn open(access: &Access, handles: Handles) -> Result<Connection> {
-        let login = read_login(access).map_err(|error| Error::new(ErrorKind::Config, error))?;
+        let login = read_login(access).map_err(|error| Error::of(&error.with_kind(Kind::Config)))?;
         let login = Login { hard: false, ..login };
         let start = borrow_or_connect(login.clone());
         super::exit::register_handler();
@@ -85,11 +87,12 @@ impl Connection {
     }
 
     /// Runs `work` on the caller's thread, and adds `path` to errors that have no path.
-    pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<T>) -> Result<T> {
-        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::from_engine_at(path, error) {
+    pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> engines::Result<T>) -> Result<T> {
+        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::of(&located(path, error)) {
             // A share has its own session. If the home's login still works, only the access to that share has ended.
             error if error.kind() == ErrorKind::LoginRefused && self.check_login().is_ok() => {
-                Error::at(path, ErrorKind::PermissionDenied, "you no longer have access to this share; ask its owner")
+                let kind = Kind::Refused(Refusal::NotPermitted);
+                Error::of(&error_at(path, kind, "you no longer have access to this share; ask its owner"))
             }
             error => error,
         })
@@ -106,7 +109,7 @@ impl Connection {
     }
 
     /// Opens another session, which the caller closes.
-    pub async fn log_in(&self) -> anyhow::Result<Remote> {
+    pub async fn log_in(&self) -> engines::Result<Remote> {
         let login = self.login.clone();
         Ok(Remote::connect(tokio::task::spawn_blocking(|| borrow_or_connect(login)).await??).await?)
     }
@@ -114,7 +117,10 @@ impl Connection {
     pub fn close(&self) -> Result<()> {
         self.logout.call_once(|| self.log_out());
         let namespaces = lock(&self.namespaces);
-        namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(LossMark::LOGIN))
+        namespaces
+            .values()
+            .try_for_each(|namespace| namespace.ensure_no_loss(LossMark::LOGIN))
+            .map_err(Error::from_engine)
     }
 
     fn check_login(&self) -> Result<(), SessionError> {
@@ -149,37 +155,30 @@ impl Drop for Connection {
 
 impl Namespace {
     /// Makes a change and waits like `fsync`.
-    pub async fn durably<T, E: Into<anyhow::Error>>(
+    pub async fn durably<T, E: Into<engines::Error>>(
         &self,
         change: impl Future<Output = Result<T, E>>,
-    ) -> anyhow::Result<()> {
+    ) -> engines::Result<()> {
         let since = self.uploader.client.durability().mark();
-        change.await.map_err(Into::<anyhow::Error>::into)?;
+        change.await.map_err(Into::<engines::Error>::into)?;
         self.confirm(since).await
     }
 
     /// Waits like `fsync` for the changes that were made since the mark.
-    pub async fn confirm(&self, since: LossMark) -> anyhow::Result<()> {
+    pub async fn confirm(&self, since: LossMark) -> engines::Result<()> {
         let client = &self.uploader.client;
-        client.durability().confirm(since, &client.patience()).await.map_err(|error| match error {
-            Unconfirmed::Call(error) => SessionError::from(error).into(),
-            Unconfirmed::Lost(changes) => lost(changes).into(),
-        })
+        Ok(client.durability().confirm(since, &client.patience()).await?)
     }
 
-    pub fn ensure_no_loss(&self, since: LossMark) -> Result<()> {
-        self.uploader.client.durability().check(since).map_err(lost)
+    pub fn ensure_no_loss(&self, since: LossMark) -> engines::Result<()> {
+        Ok(self.uploader.client.durability().check(since)?)
     }
-}
-
-fn lost(changes: LostChanges) -> Error {
-    Error::new(ErrorKind::Lost, changes.to_string())
 }
 
 impl Transfer {
     pub fn start(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Transfer> {
         let thread = thread::Builder::new().name("kfs-transfer".to_owned()).spawn(work)?;
-        Ok(Transfer { thread: Some(thread), result: Err(Error::new(ErrorKind::Other, "the transfer has panicked")) })
+        Ok(Transfer { thread: Some(thread), result: Err(Error::of(&message!("the transfer has panicked"))) })
     }
 
     /// Waits for the transfer to end. Every call returns the same result, so a retry cannot mistake a failure for the
@@ -198,11 +197,11 @@ impl Drop for Transfer {
     }
 }
 
-fn read_login(access: &Access) -> anyhow::Result<Login> {
+fn read_login(access: &Access) -> engines::Result<Login> {
     let config = load_config(&access.options())?;
-    anyhow::ensure!(
+    ensure!(
         config.credential.is_some() || config.password_file.is_some(),
         "no saved login matches; run `kfs login`, or set a credential or a password file"
     );
-    Login::from_config(&config)
+    Ok(Login::from_config(&config)?)
 }

@@ -1,14 +1,9 @@
-//! The handle's error type, and the kind of each error of the engines.
+//! The handle's error type, and what each interface makes of the engines' errors.
 
 use kfs_base::escape::shown;
-use kfs_client::LostChanges;
-use kfs_engines::remote::session::{Cause, SessionError};
-use kfs_engines::remote::{Advised, RemoteError};
-use kfs_engines::transfer::download::Overwritten;
-use kfs_engines::watch::WatchError;
+use kfs_engines::error::{self as engines, Cause, Kind};
 use proto::message::Refusal;
 use std::ffi::OsStr;
-use std::fmt::Display;
 use std::io;
 
 /// The result of the calls of [`Kfs`](super::Kfs).
@@ -20,6 +15,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub struct Error {
     kind: ErrorKind,
     message: String,
+    /// The number of a failed local call.
+    errno: Option<i32>,
 }
 
 /// The cause of an [`Error`].
@@ -61,123 +58,121 @@ pub enum ErrorKind {
     HasMembers,
 }
 
+/// How the interfaces show an [`ErrorKind`].
+pub struct Presentation {
+    /// The `kind` in a command's JSON.
+    pub name: &'static str,
+    /// The command's detailed exit code.
+    pub code: u8,
+    io: io::ErrorKind,
+    /// A class in Python's `_errors.py`. `OSError` chooses its subclass from the number.
+    exception: &'static str,
+    errno: i32,
+}
+
 impl Error {
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    pub(super) fn new(kind: ErrorKind, message: impl Display) -> Error {
-        Error { kind, message: format!("{message:#}") }
+    /// Not a `From`, which would make the engines' type a part of the public API.
+    pub(super) fn from_engine(error: impl Into<engines::Error>) -> Error {
+        Error::of(&error.into())
     }
 
-    pub(super) fn at(path: &OsStr, kind: ErrorKind, reason: impl Display) -> Error {
-        Error { kind, message: format!("{}: {reason:#}", shown(path)) }
+    pub(super) fn of(error: &engines::Error) -> Error {
+        Error { kind: public_kind(error.kind()), message: format!("{error:#}"), errno: error.errno() }
     }
 
-    pub(super) fn from_engine(error: impl Into<anyhow::Error>) -> Error {
-        let error: anyhow::Error = error.into();
-        Error::new(engine_kind(&error), error)
-    }
-
-    pub(super) fn from_engine_at(path: &OsStr, error: anyhow::Error) -> Error {
-        match engine_kind(&error) {
-            // These come from `ensure_file`, which has named the path.
-            kind @ (ErrorKind::IsADirectory | ErrorKind::InvalidInput) if error.is::<Error>() => {
-                Error::new(kind, error)
-            }
-            kind if matches!(error.downcast_ref(), Some(RemoteError::Moved { .. } | RemoteError::Changed { .. })) => {
-                Error::new(kind, error)
-            }
-            // Reword these errors, because the engines' messages name commands and flags.
-            kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
-            kind @ ErrorKind::CrossesShares => {
-                Error::at(path, kind, "a shared folder cannot move into another share; copy it instead")
-            }
-            kind if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Stale))) => {
-                Error::at(path, kind, "it or its directory was removed or moved into a share meanwhile")
-            }
-            kind if error.is::<RemoteError>() || error.is::<WatchError>() => Error::new(kind, error),
-            kind => Error::at(path, kind, error),
-        }
+    /// The name of Python's exception, and its arguments.
+    pub(super) fn for_python(&self) -> (&'static str, i32, &str) {
+        let Presentation { exception, errno, .. } = present(self.kind);
+        let local = if self.kind == ErrorKind::Other { self.errno } else { None };
+        (exception, local.unwrap_or(errno), &self.message)
     }
 }
 
-/// The kinds that `std::io` has too.
-const IO_KINDS: [(ErrorKind, io::ErrorKind); 12] = [
-    (ErrorKind::NotFound, io::ErrorKind::NotFound),
-    (ErrorKind::AlreadyExists, io::ErrorKind::AlreadyExists),
-    (ErrorKind::NotADirectory, io::ErrorKind::NotADirectory),
-    (ErrorKind::IsADirectory, io::ErrorKind::IsADirectory),
-    (ErrorKind::DirectoryNotEmpty, io::ErrorKind::DirectoryNotEmpty),
-    (ErrorKind::InvalidInput, io::ErrorKind::InvalidInput),
-    (ErrorKind::PermissionDenied, io::ErrorKind::PermissionDenied),
-    (ErrorKind::CrossesShares, io::ErrorKind::CrossesDevices),
-    (ErrorKind::QuotaExceeded, io::ErrorKind::QuotaExceeded),
-    (ErrorKind::StorageFull, io::ErrorKind::StorageFull),
-    (ErrorKind::Unsupported, io::ErrorKind::Unsupported),
-    (ErrorKind::HasMembers, io::ErrorKind::ResourceBusy),
-];
-
 impl From<Error> for io::Error {
     fn from(error: Error) -> io::Error {
-        let kind = IO_KINDS.iter().find(|(own, _)| *own == error.kind).map_or(io::ErrorKind::Other, |(_, kind)| *kind);
-        io::Error::new(kind, error)
+        io::Error::new(present(error.kind).io, error)
     }
 }
 
 /// A local error becomes [`ErrorKind::Other`], so that it cannot pass for one about a remote file.
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Error {
-        error.downcast::<Error>().unwrap_or_else(|local| Error::new(ErrorKind::Other, local))
+        error.downcast::<Error>().unwrap_or_else(Error::from_engine)
     }
 }
 
-pub fn engine_kind(error: &anyhow::Error) -> ErrorKind {
-    (error.downcast_ref().map(Error::kind))
-        .or_else(|| error.downcast_ref().map(remote_kind))
-        .or_else(|| error.downcast_ref().map(session_kind))
-        .or_else(|| error.downcast_ref().map(watch_kind))
-        .or_else(|| error.downcast_ref().map(Cause::of_log).map(cause_kind))
-        .or_else(|| error.downcast_ref().map(Cause::of_call).map(cause_kind))
-        .or_else(|| error.downcast_ref().map(Cause::of_connect).map(cause_kind))
-        .or_else(|| error.downcast_ref().map(Cause::of_account).map(cause_kind))
-        .or_else(|| error.downcast_ref().map(|advised: &Advised| engine_kind(&advised.error)))
-        .or_else(|| error.is::<Overwritten>().then_some(ErrorKind::Changed))
-        .or_else(|| error.is::<LostChanges>().then_some(ErrorKind::Lost))
-        .unwrap_or(ErrorKind::Other)
+pub(super) fn error_at(path: &OsStr, kind: Kind, reason: &str) -> engines::Error {
+    let path = shown(path);
+    engines::Error::new(kind, format!("{path}: {reason}")).with_path(path)
 }
 
-fn watch_kind(error: &WatchError) -> ErrorKind {
-    match error {
-        WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_) | WatchError::ShareMoved(_) => {
-            ErrorKind::Expired
+/// Adds `path` to an error that names none.
+pub(super) fn located(path: &OsStr, error: engines::Error) -> engines::Error {
+    match error.kind() {
+        _ if error.path().is_some() => error,
+        kind @ Kind::Refused(Refusal::Stale) => {
+            error_at(path, kind, "it or its directory was removed or moved into a share meanwhile")
         }
-        WatchError::Remote(error) => remote_kind(error),
-    }
-}
-
-fn remote_kind(error: &RemoteError) -> ErrorKind {
-    match error {
-        RemoteError::NotFound { .. } | RemoteError::NoDirectory { .. } => ErrorKind::NotFound,
-        RemoteError::NotPermitted { .. } => ErrorKind::PermissionDenied,
-        RemoteError::Refused { refusal, .. } => refusal_kind(*refusal),
-        RemoteError::IsDirectory { .. } => ErrorKind::IsADirectory,
-        RemoteError::IntoItself { .. } | RemoteError::BadName { .. } | RemoteError::OutsideShares { .. } => {
-            ErrorKind::InvalidInput
+        kind @ Kind::Refused(Refusal::Conflict | Refusal::Overtaken | Refusal::Moved) => {
+            error_at(path, kind, "changed during the transfer; try again")
         }
-        RemoteError::Failed { why, .. } | RemoteError::LockedShare { why, .. } => session_kind(why),
-        RemoteError::Moved { .. } | RemoteError::Changed { .. } => ErrorKind::Changed,
-        RemoteError::Expired { .. } => ErrorKind::Expired,
-        RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
-        RemoteError::HasMembers { .. } => ErrorKind::HasMembers,
-        RemoteError::Connect(error) => cause_kind(Cause::of_connect(error)),
+        _ => error.context(shown(path)).with_path(shown(path)),
     }
 }
 
-fn session_kind(error: &SessionError) -> ErrorKind {
-    match error {
-        SessionError::Refused(refusal) => refusal_kind(*refusal),
-        SessionError::Failed(failure) => cause_kind(failure.cause),
+pub fn present(kind: ErrorKind) -> Presentation {
+    use io::ErrorKind as Io;
+    let (name, code, io, exception, errno) = match kind {
+        ErrorKind::NotFound => ("not_found", 3, Io::NotFound, "OSError", libc::ENOENT),
+        ErrorKind::Unavailable => ("unavailable", 4, Io::Other, "OSError", libc::ETIMEDOUT),
+        ErrorKind::LoginRefused => ("login_refused", 5, Io::Other, "LoginError", libc::EACCES),
+        ErrorKind::PermissionDenied => ("permission_denied", 6, Io::PermissionDenied, "OSError", libc::EACCES),
+        ErrorKind::QuotaExceeded => ("quota_exceeded", 7, Io::QuotaExceeded, "OSError", libc::EDQUOT),
+        ErrorKind::StorageFull => ("storage_full", 8, Io::StorageFull, "OSError", libc::ENOSPC),
+        ErrorKind::AlreadyExists => ("other", 1, Io::AlreadyExists, "OSError", libc::EEXIST),
+        ErrorKind::NotADirectory => ("other", 1, Io::NotADirectory, "OSError", libc::ENOTDIR),
+        ErrorKind::IsADirectory => ("other", 1, Io::IsADirectory, "OSError", libc::EISDIR),
+        ErrorKind::DirectoryNotEmpty => ("other", 1, Io::DirectoryNotEmpty, "OSError", libc::ENOTEMPTY),
+        ErrorKind::InvalidInput => ("other", 1, Io::InvalidInput, "OSError", libc::EINVAL),
+        ErrorKind::CrossesShares => ("other", 1, Io::CrossesDevices, "OSError", libc::EXDEV),
+        ErrorKind::HasMembers => ("other", 1, Io::ResourceBusy, "OSError", libc::EBUSY),
+        ErrorKind::Unsupported => ("other", 1, Io::Unsupported, "OSError", libc::ENOTSUP),
+        ErrorKind::Changed => ("other", 1, Io::Other, "FileChangedError", libc::ESTALE),
+        ErrorKind::Expired => ("other", 1, Io::Other, "ExpiredError", libc::ENODATA),
+        ErrorKind::Config => ("other", 1, Io::Other, "LoginError", libc::EACCES),
+        ErrorKind::Unreadable | ErrorKind::Lost | ErrorKind::Other => ("other", 1, Io::Other, "OSError", libc::EIO),
+    };
+    Presentation { name, code, io, exception, errno }
+}
+
+pub fn public_kind(kind: Kind) -> ErrorKind {
+    match kind {
+        Kind::NotFound | Kind::NoDirectory | Kind::Vanished { .. } => ErrorKind::NotFound,
+        Kind::Refused(refusal) => refusal_kind(refusal),
+        Kind::InvalidInput | Kind::OutsideShares | Kind::Usage => ErrorKind::InvalidInput,
+        Kind::CrossesShares => ErrorKind::CrossesShares,
+        Kind::HasMembers => ErrorKind::HasMembers,
+        Kind::Moved | Kind::Changed | Kind::Overwritten => ErrorKind::Changed,
+        Kind::Expired | Kind::CursorLost => ErrorKind::Expired,
+        Kind::Lost | Kind::RolledBack => ErrorKind::Lost,
+        Kind::Call(cause) | Kind::Login(cause) => cause_kind(cause),
+        Kind::Config => ErrorKind::Config,
+        Kind::NoSource
+        | Kind::Rewritten { .. }
+        | Kind::Busy(_)
+        | Kind::Local(_)
+        | Kind::Output { .. }
+        | Kind::Interrupted
+        | Kind::Differs
+        | Kind::InBackground
+        | Kind::RootShared
+        | Kind::Fatal
+        | Kind::Damaged
+        | Kind::Other => ErrorKind::Other,
     }
 }
 
@@ -185,7 +180,7 @@ fn cause_kind(cause: Cause) -> ErrorKind {
     match cause {
         Cause::Transient => ErrorKind::Unavailable,
         Cause::Refused(refusal) => refusal_kind(refusal),
-        Cause::LoginRefused => ErrorKind::LoginRefused,
+        Cause::WrongLogin | Cause::LoginRefused => ErrorKind::LoginRefused,
         Cause::NoShare => ErrorKind::NotFound,
         Cause::NoTopic => ErrorKind::Config,
         Cause::Incompatible => ErrorKind::Unsupported,
@@ -216,10 +211,11 @@ fn refusal_kind(refusal: Refusal) -> ErrorKind {
 mod tests {
     use super::*;
     use kfs_client::{AccountError, CallError};
+    use kfs_engines::remote::session::SessionError;
     use proto::message::AccountRefusal;
 
     fn kind(error: impl Into<SessionError>) -> ErrorKind {
-        session_kind(&error.into())
+        public_kind(error.into().kind())
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use super::connection::Connection;
 use super::reader::ensure_file;
 use super::{Metadata, Result};
+use kfs_engines::error::{self as engines};
 use kfs_engines::remote::Entry;
 use kfs_engines::transfer::attributes::remote_mode;
 use kfs_engines::transfer::flow::{Flow, Rate};
@@ -57,7 +58,7 @@ impl fmt::Debug for File {
     }
 }
 
-pub(super) async fn pin(entry: Entry) -> anyhow::Result<PinnedFile> {
+pub(super) async fn pin(entry: Entry) -> engines::Result<PinnedFile> {
     ensure_file(&entry)?;
     PinnedFile::open(entry).await
 }

@@ -1,8 +1,10 @@
 //! The calls that only the Python package needs: it follows symlinks and keeps modes.
 
 use super::writer::{Intent, Writer};
-use super::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
-use kfs_engines::remote::{Entry, RemoteError, Tree, child, is_connection_failure, names, path_of, umask};
+use super::{ErrorKind, Kfs, Metadata, Result, View, new_path};
+use crate::error::{error_at, public_kind};
+use kfs_engines::error::{self as engines, Kind};
+use kfs_engines::remote::{Entry, Tree, child, names, path_of, umask};
 use kfs_engines::transfer::attributes::remote_mode;
 use proto::message::{AttrChange, FileKind, Op, Upload};
 use std::collections::BTreeSet;
@@ -22,7 +24,7 @@ impl View {
     /// Follows each symlink in the path, like `kfs get -L`.
     pub(crate) fn resolve(&self, path: &Path) -> Result<Resolved> {
         self.connection.run(path.as_os_str(), async |home| match self.follow(home, path.as_os_str()).await {
-            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. })) => {
+            Err(error) if error.kind() == Kind::OutsideShares => {
                 let metadata = Metadata::VIRTUAL_DIR;
                 Ok(Resolved { path: path.to_owned(), copy_mode: metadata.mode, metadata })
             }
@@ -51,9 +53,9 @@ impl View {
         Ok(listed.map(as_link).collect())
     }
 
-    pub(crate) async fn follow(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+    pub(crate) async fn follow(&self, home: &Tree, path: &OsStr) -> engines::Result<Entry> {
         let entry = match (self.open(home, path).await, names(path)?.split_last()) {
-            (Err(error), Some((name, above))) if engine_kind(&error) == ErrorKind::NotADirectory => {
+            (Err(error), Some((name, above))) if public_kind(error.kind()) == ErrorKind::NotADirectory => {
                 let dir = Box::pin(self.follow(home, &path_of(above))).await?;
                 if !dir.is_dir() {
                     return Err(error);
@@ -62,10 +64,10 @@ impl View {
             }
             (entry, _) => entry?,
         };
-        entry.follow().await.map_err(|error| match is_connection_failure(&error) {
+        entry.follow().await.map_err(|error| match error.kind().is_connection_failure() {
             true => error,
             // Not `NotFound`, which libraries such as zarr take for an empty part of a dataset.
-            false => Error::at(path, ErrorKind::InvalidInput, format!("cannot follow the symlink: {error:#}")).into(),
+            false => error_at(path, Kind::InvalidInput, &format!("cannot follow the symlink: {error:#}")),
         })
     }
 }

@@ -12,8 +12,9 @@ mod view;
 mod watcher;
 mod writer;
 
-pub use error::engine_kind;
 pub use error::{Error, ErrorKind, Result};
+#[doc(hidden)]
+pub use error::{Presentation, present, public_kind};
 pub use file::File;
 pub use kfs_client::connect::Access;
 pub use metadata::{DirEntry, Metadata, Version};
@@ -25,8 +26,10 @@ pub(crate) use writer::Intent;
 pub use writer::Writer;
 
 use connection::Connection;
+use error::error_at;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
+use kfs_engines::error::{self as engines, Kind, ensure};
 use kfs_engines::history::when::Moment;
 use kfs_engines::history::{is_internal, original};
 use kfs_engines::remote::session::SessionError;
@@ -151,7 +154,7 @@ impl Kfs {
     pub fn copy(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
         let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
         let source = self.connection.run(from, async |home| Ok(home.open(from).await?))?;
-        reader::ensure_file(&source)?;
+        reader::ensure_file(&source).map_err(Error::from_engine)?;
         self.connection.run(to, async |home| {
             let place = writer::find_place(home, to).await?;
             let (namespace, progress) = (self.connection.namespace(&place.tree), ProgressBar::hidden());
@@ -160,7 +163,7 @@ impl Kfs {
                 namespace.durably(Box::pin(namespace.uploader.copy(source, &target, &progress))).await
             };
             match copy(&source).await {
-                Err(error) if engine_kind(&error) == ErrorKind::NotFound => match source.successor().await? {
+                Err(error) if public_kind(error.kind()) == ErrorKind::NotFound => match source.successor().await? {
                     Some(successor) => copy(&successor).await,
                     None => Err(error),
                 },
@@ -199,7 +202,7 @@ impl Kfs {
             let tree = home.enter(path).await?;
             tree.session.mark_now().await?;
             let all = original::all_versions(home, &tree, path).await?;
-            anyhow::ensure!(!all.is_empty(), SessionError::Refused(Refusal::NotFound));
+            ensure!(!all.is_empty(), SessionError::Refused(Refusal::NotFound));
             Ok(all.into_iter().map(|named| Version::new(named, tree.root.namespace())).collect())
         })
     }
@@ -240,11 +243,11 @@ impl Kfs {
         self.connection.close()
     }
 
-    async fn rename_in(&self, home: &Tree, from: &OsStr, to: &OsStr) -> anyhow::Result<()> {
+    async fn rename_in(&self, home: &Tree, from: &OsStr, to: &OsStr) -> engines::Result<()> {
         let planned = Box::pin(home.plan_move(from, to)).await?;
         let guards = planned.guards(to)?;
         let Move { source, from: old, to: new } = planned;
-        anyhow::ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
+        ensure!(source.is_dir() || !means_directory(to), SessionError::Refused(Refusal::NotDirectory));
         let namespace = self.connection.namespace(&new.tree);
         if old.0.namespace() != new.dir.namespace() {
             let cross = Box::pin(self.connection.crossings.run(home, (from, &source.listed.attr), to, &Silent));
@@ -253,7 +256,7 @@ impl Kfs {
         namespace.durably(namespace.uploader.rename_if(old, (new.dir, new.name), Overwrite::Always, guards)).await
     }
 
-    async fn remove_in(&self, home: &Tree, path: &OsStr) -> anyhow::Result<()> {
+    async fn remove_in(&self, home: &Tree, path: &OsStr) -> engines::Result<()> {
         let tree = home.enter_parent(path).await?;
         self.connection.namespace(&tree).durably(Box::pin(tree.remove_entry(path))).await
     }
@@ -267,9 +270,13 @@ impl fmt::Debug for Kfs {
 
 /// Refuses the names that kfs hides and cleans up.
 fn new_path(path: &Path) -> Result<&OsStr> {
+    unreserved(path).map_err(Error::from_engine)
+}
+
+fn unreserved(path: &Path) -> engines::Result<&OsStr> {
     let path = path.as_os_str();
     if names(path).is_ok_and(|names| names.iter().any(is_reserved)) {
-        return Err(Error::at(path, ErrorKind::InvalidInput, "kfs reserves this name; choose another"));
+        return Err(error_at(path, Kind::InvalidInput, "kfs reserves this name; choose another"));
     }
     Ok(path)
 }

@@ -10,6 +10,7 @@ mod requests;
 use crate::{Kfs, Result};
 use clap::Parser;
 use kfs_client::connect::Access;
+use kfs_engines::error::{self as engines, ensure, message};
 use kfs_sys::socket::{self, Channel};
 use replies::receive_descriptor;
 use rustix::io::Errno;
@@ -22,7 +23,7 @@ use std::thread;
 use std::time::Duration;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
-const PROTOCOL: u32 = 6;
+const PROTOCOL: u32 = 7;
 /// Enough for the paths of a million files.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
 /// A process that C code has forked from Python can keep stdin open, so the parent is checked too.
@@ -40,12 +41,12 @@ struct Args {
 }
 
 /// `args` start with the command's name.
-pub fn serve(args: &[OsString]) -> anyhow::Result<()> {
+pub fn serve(args: &[OsString]) -> engines::Result<()> {
     let Args { protocol, access } = Args::parse_from(args);
-    anyhow::ensure!(protocol == PROTOCOL, "this program and the Python package differ in version; install one wheel");
+    ensure!(protocol == PROTOCOL, "this program and the Python package differ in version; install one wheel");
     let (parent, control) = (parent_id(), io::stdin());
     set_socket_timeout(&control, Timeout::Recv, Some(PARENT_CHECK_INTERVAL))
-        .map_err(|_| anyhow::anyhow!("stdin is not a socket; only the Python package can start this command"))?;
+        .map_err(|_| message!("stdin is not a socket; only the Python package can start this command"))?;
     // The first channel logs in, so that this thread can notice Python's exit meanwhile.
     let login = Arc::new(OnceLock::<Result<Kfs>>::new());
     let channels = std::iter::from_fn(|| {
@@ -69,5 +70,5 @@ pub fn serve(args: &[OsString]) -> anyhow::Result<()> {
         Some(Ok(kfs)) => done.send(kfs.log_out()),
         _ => Ok(()),
     })?;
-    Ok(logout.recv_timeout(LOGOUT_TIMEOUT).unwrap_or(Ok(()))?)
+    logout.recv_timeout(LOGOUT_TIMEOUT).unwrap_or(Ok(())).map_err(engines::Error::other)
 }

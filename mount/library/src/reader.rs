@@ -1,12 +1,14 @@
 //! A download as [`Read`].
 
 use super::connection::{Connection, Transfer};
-use super::{Error, ErrorKind, Result};
+use super::{Error, Result};
+use crate::error::error_at;
 use bytes::{Buf, Bytes};
+use kfs_engines::error::{self as engines, Kind};
 use kfs_engines::remote::Entry;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::write_entry;
-use proto::message::FileKind;
+use proto::message::{FileKind, Refusal};
 use std::fmt;
 use std::io::{self, BufRead, Read, Write};
 use std::sync::Arc;
@@ -29,7 +31,7 @@ struct Sink(SyncSender<Bytes>);
 
 impl Reader {
     pub(super) fn start(connection: &Arc<Connection>, entry: Entry) -> Result<Reader> {
-        ensure_file(&entry)?;
+        ensure_file(&entry).map_err(Error::from_engine)?;
         let ((sender, blocks), (cancel, cancelled)) = (sync_channel(1), oneshot::channel::<()>());
         let connection = Arc::clone(connection);
         let transfer = Transfer::start(move || {
@@ -44,11 +46,11 @@ impl Reader {
     }
 }
 
-pub(super) fn ensure_file(entry: &Entry) -> Result<()> {
+pub(super) fn ensure_file(entry: &Entry) -> engines::Result<()> {
     match entry.attr.kind {
         FileKind::File => Ok(()),
-        FileKind::Dir => Err(Error::at(&entry.path, ErrorKind::IsADirectory, "is a directory")),
-        _ => Err(Error::at(&entry.path, ErrorKind::InvalidInput, "not a regular file")),
+        FileKind::Dir => Err(error_at(&entry.path, Kind::Refused(Refusal::IsDirectory), "is a directory")),
+        _ => Err(error_at(&entry.path, Kind::InvalidInput, "not a regular file")),
     }
 }
 

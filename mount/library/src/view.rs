@@ -2,17 +2,17 @@
 
 use super::connection::Connection;
 use super::file::{File, pin};
-use super::{DirEntry, Error, ErrorKind, Metadata, Result, engine_kind, is_reserved};
+use super::{DirEntry, Error, ErrorKind, Metadata, Result, is_reserved};
+use crate::error::{located, public_kind};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_engines::arguments::JOBS_IN_FLIGHT;
+use kfs_engines::error::{self as engines, Kind, ensure};
 use kfs_engines::history::past;
 use kfs_engines::history::when::Moment;
 use kfs_engines::remote::place::Place;
 use kfs_engines::remote::session::SessionError;
-use kfs_engines::remote::{
-    Entry, RemoteError, Tree, Visited, gather, is_connection_failure, join, names, path_of, pipeline,
-};
+use kfs_engines::remote::{Entry, RemoteError, Tree, Visited, gather, join, names, path_of, pipeline};
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::flow::{Flow, Rate};
 use kfs_engines::transfer::ranges::PinnedFile;
@@ -79,9 +79,9 @@ impl View {
             let visit = |(path, dir, depth): (OsString, Option<Entry>, usize)| async move {
                 let children = match self.children(home, &path, dir).await {
                     // It was removed during the walk.
-                    Err(error) if depth > 1 && engine_kind(&error) == ErrorKind::NotFound => Vec::new(),
-                    Err(error) if depth > 1 && !is_connection_failure(&error) => {
-                        let error = Error::from_engine_at(&path, error);
+                    Err(error) if depth > 1 && public_kind(error.kind()) == ErrorKind::NotFound => Vec::new(),
+                    Err(error) if depth > 1 && !error.kind().is_connection_failure() => {
+                        let error = Error::of(&located(&path, error));
                         return Ok(Visited::leaf(Some(vec![(PathBuf::from(path), Err(error))])));
                     }
                     children => children?,
@@ -94,7 +94,7 @@ impl View {
                     }
                     listed.push((PathBuf::from(path), Ok(metadata)));
                 }
-                anyhow::Ok(Visited { output: Some(listed), children: dirs })
+                engines::ok(Visited { output: Some(listed), children: dirs })
             };
             let roots = Vec::from_iter((max_depth > 0).then(|| (top.to_owned(), None, 1)));
             gather(roots, &ProgressBar::hidden(), visit).await
@@ -139,11 +139,11 @@ impl View {
         paths.iter().enumerate().for_each(|(index, path)| files.entry(*path).or_default().push(index));
         let parents = parents_of(files.keys().copied().filter(|_| files.len() > 1));
         let (sink, flow) = (RefCell::new(sink), Flow::new(Rate::default()));
-        let fail = |path: &OsStr, indices: &[usize], error: anyhow::Error| -> anyhow::Result<()> {
-            if is_connection_failure(&error) || error.is::<std::io::Error>() {
+        let fail = |path: &OsStr, indices: &[usize], error: engines::Error| -> engines::Result<()> {
+            if error.kind().is_connection_failure() || error.kind().is_local() {
                 return Err(error);
             }
-            let error = Error::from_engine_at(path, error);
+            let error = Error::of(&located(path, error));
             Ok(indices.iter().try_for_each(|index| sink.borrow_mut()(*index, Err(error.clone())))?)
         };
         self.connection.run(first, async |home| {
@@ -164,26 +164,22 @@ impl View {
         })
     }
 
-    pub(super) async fn open(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+    pub(super) async fn open(&self, home: &Tree, path: &OsStr) -> engines::Result<Entry> {
         Ok(self.tree(home, path).await?.open(path).await?)
     }
 
-    async fn open_for_reading(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Entry> {
+    async fn open_for_reading(&self, home: &Tree, path: &OsStr) -> engines::Result<Entry> {
         Ok(self.tree(home, path).await?.open_file(path).await?)
     }
 
     /// The tree from which to open `path`.
-    pub(super) async fn tree(&self, home: &Tree, path: &OsStr) -> anyhow::Result<Tree> {
+    pub(super) async fn tree(&self, home: &Tree, path: &OsStr) -> engines::Result<Tree> {
         let Some(moment) = &self.moment else { return Ok(home.clone()) };
-        match Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await {
-            // The engine has only a message for a version that it cannot find.
-            Err(error) if engine_kind(&error) == ErrorKind::Other => Err(Error::new(ErrorKind::Expired, error).into()),
-            tree => tree,
-        }
+        Box::pin(past::enter(home, &[path.to_owned()], moment, &Silent)).await
     }
 
     /// Opens a path with one lookup in its parent, which the whole batch resolves once.
-    async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> anyhow::Result<Entry> {
+    async fn open_child(&self, home: &Tree, parents: &Parents, path: &OsStr) -> engines::Result<Entry> {
         if let Some((dir, name)) = split(path)
             && let Some(parent) = parents.get(&dir)
         {
@@ -201,11 +197,11 @@ impl View {
     }
 
     /// Opens the path again if its file was replaced since the lookup.
-    async fn open_pinned(&self, home: &Tree, path: &OsStr, mut entry: Entry) -> anyhow::Result<PinnedFile> {
+    async fn open_pinned(&self, home: &Tree, path: &OsStr, mut entry: Entry) -> engines::Result<PinnedFile> {
         const RETRIES: usize = 3;
         for _ in 0..RETRIES {
             match pin(entry).await {
-                Err(error) if engine_kind(&error) == ErrorKind::Changed => entry = self.open(home, path).await?,
+                Err(error) if public_kind(error.kind()) == ErrorKind::Changed => entry = self.open(home, path).await?,
                 file => return file,
             }
         }
@@ -213,7 +209,7 @@ impl View {
     }
 
     /// Lists the directory at `path`, which `dir` may have opened already.
-    async fn children(&self, home: &Tree, path: &OsStr, dir: Option<Entry>) -> anyhow::Result<Vec<Child>> {
+    async fn children(&self, home: &Tree, path: &OsStr, dir: Option<Entry>) -> engines::Result<Vec<Child>> {
         let virtual_dir = |name: &[u8]| (DirEntry::new(name, Metadata::VIRTUAL_DIR), None);
         let names = names(path)?;
         let dir = match dir {
@@ -226,7 +222,7 @@ impl View {
             return Ok(entries.keys().map(|name| virtual_dir(name)).collect());
         }
         let dir = dir?;
-        anyhow::ensure!(dir.is_dir(), SessionError::Refused(Refusal::NotDirectory));
+        ensure!(dir.is_dir(), SessionError::Refused(Refusal::NotDirectory));
         let visible = dir.children().await?.into_iter().filter(|(name, _)| !is_reserved(name));
         let open = async |(name, child): (proto::Name, kfs_engines::remote::Child)| match child.open().await {
             Ok(child) => Ok((DirEntry::new(name.as_bytes(), Metadata::of(&child.attr)), Some(child))),
@@ -247,13 +243,13 @@ impl fmt::Debug for View {
 }
 
 /// Whether the path is `/Shared` or an owner in it.
-pub(super) fn is_virtual(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(RemoteError::OutsideShares { .. }))
+pub(super) fn is_virtual(error: &engines::Error) -> bool {
+    error.kind() == Kind::OutsideShares
 }
 
-pub(super) fn unless_outage<T>(result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+pub(super) fn unless_outage<T>(result: engines::Result<T>) -> engines::Result<Option<T>> {
     match result {
-        Err(error) if is_connection_failure(&error) => Err(error),
+        Err(error) if error.kind().is_connection_failure() => Err(error),
         result => Ok(result.ok()),
     }
 }

@@ -2,8 +2,8 @@
 
 use super::Result;
 use super::connection::{Connection, Transfer};
-use anyhow::Context;
 use bytes::Bytes;
+use kfs_engines::error::Context;
 use kfs_engines::watch::{Folders, Select, Watch, WatchError};
 use proto::message::{Author, Change, ChangeKind, FeedCursor, FileKind};
 use std::ffi::{OsStr, OsString};

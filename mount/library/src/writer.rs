@@ -1,9 +1,10 @@
 //! An upload as [`Write`]. Only an explicit end of its input publishes the file.
 
 use super::connection::{Connection, Namespace, Transfer};
-use super::{Error, ErrorKind, Result};
-use anyhow::{Context, bail, ensure};
+use super::{ErrorKind, Result};
+use crate::error::error_at;
 use indicatif::ProgressBar;
+use kfs_engines::error::{self as engines, Context, Kind, bail, ensure};
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Destination, Tree, means_directory, umask};
 use kfs_engines::transfer::flow::Allowance;
@@ -104,7 +105,7 @@ impl Writer {
                 old = place.existing;
                 ensure!(
                     old.as_ref().is_none_or(|old| old.kind == FileKind::File),
-                    Error::at(path, ErrorKind::InvalidInput, "not a regular file; if it is a symlink, open its target")
+                    error_at(path, Kind::InvalidInput, "not a regular file; if it is a symlink, open its target")
                 );
                 target.overwrite = Overwrite::Only(Expected::of(old.as_ref()));
             }
@@ -161,12 +162,12 @@ impl fmt::Debug for Writer {
     }
 }
 
-pub(super) async fn find_place(home: &Tree, path: &OsStr) -> anyhow::Result<Destination> {
+pub(super) async fn find_place(home: &Tree, path: &OsStr) -> engines::Result<Destination> {
     let place = if means_directory(path) { None } else { home.destination(path).await? };
     Ok(place.ok_or(SessionError::Refused(Refusal::IsDirectory))?)
 }
 
-pub(super) fn target_at(place: &Destination, path: &OsStr, mode: u32, overwrite: Overwrite) -> anyhow::Result<Target> {
+pub(super) fn target_at(place: &Destination, path: &OsStr, mode: u32, overwrite: Overwrite) -> engines::Result<Target> {
     let inherit = match &place.existing {
         None => Inherit::Nothing,
         Some(_) if matches!(overwrite, Overwrite::Never) => bail!(SessionError::Refused(Refusal::Exists)),
@@ -183,7 +184,7 @@ async fn upload(
     intent: Intent,
     mut input: Receiver<Option<Block>>,
     mut closing: watch::Receiver<()>,
-) -> anyhow::Result<Attr> {
+) -> engines::Result<Attr> {
     let Namespace { uploader, flow } = namespace;
     let mut receive = async || {
         tokio::select! {
@@ -212,7 +213,7 @@ async fn upload(
             None => timeout(IDLE_TIMEOUT, receive()).await.unwrap_or(Ok(Some(Block::Pause)))?,
         };
         is_paused = matches!(block, Some(Block::Pause));
-        anyhow::Ok(block)
+        engines::ok(block)
     };
     store(namespace, target, intent, next, &allowance).await
 }
@@ -222,9 +223,9 @@ pub(super) async fn store(
     namespace: &Namespace,
     target: &Target,
     intent: Intent,
-    next: impl AsyncFnMut() -> anyhow::Result<Option<Block>>,
+    next: impl AsyncFnMut() -> engines::Result<Option<Block>>,
     allowance: &Allowance<'_>,
-) -> anyhow::Result<Attr> {
+) -> engines::Result<Attr> {
     let uploader = &namespace.uploader;
     let since = uploader.client.durability().mark();
     let sent = if intent == Intent::Append { &target.for_append() } else { target };

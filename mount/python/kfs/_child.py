@@ -24,7 +24,7 @@ from typing import Any
 from ._errors import error_of
 
 #: Must equal `PROTOCOL` in mount/library/src/python.rs.
-PROTOCOL = 6
+PROTOCOL = 7
 _PEEK_BYTES = 4096
 _MAX_IDLE_CHILDREN = 8
 _ACCEPT_TIMEOUT_SECS = 30
@@ -115,7 +115,7 @@ class Channel:
     def check(self, header: dict[str, Any]) -> dict[str, Any]:
         if "error" not in header:
             return header
-        if header.get("login_failed") or header["error"][0] == "LoginRefused":
+        if header.get("login_failed") or header["error"][0] == "LoginError":
             # The next call logs in again, because the user may have repaired the login.
             _forget(self.login, self._child)
         raise error_of(*header["error"])

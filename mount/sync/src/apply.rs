@@ -13,10 +13,10 @@ use crate::model::{Base, Busy, Content, FileId, Item, Items, Node, RelPath, Side
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
 use crate::state::{Snapshot, Update};
-use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use journal::Journal;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::history::guesses::Guess;
 use kfs_engines::remote::{REQUESTS_IN_FLIGHT, RemoteError};
 use kfs_engines::transfer::is_large;

@@ -45,11 +45,11 @@ pub use status::counterpart::Counterpart;
 pub use syncer::folder::Folder;
 pub use syncer::start::prepare;
 
-use anyhow::{Result, ensure};
 use kfs_client::ConnectError;
 use kfs_client::connect::Login;
 use kfs_client::lending::borrow_or_connect;
-use kfs_engines::remote::{Remote, RemoteError};
+use kfs_engines::error::{self, Result, ensure};
+use kfs_engines::remote::Remote;
 use kfs_engines::transfer::own_files::OwnFiles;
 use status::Monitor;
 use std::ffi::OsString;
@@ -71,11 +71,6 @@ pub struct Options {
     pub config_files: Vec<PathBuf>,
 }
 
-/// Ends a syncer. The next one continues in the share, or at the new path.
-#[derive(Debug, thiserror::Error)]
-#[error("the remote directory has become a share or has moved; start sync again")]
-pub struct RootShared;
-
 impl Options {
     pub fn keeps_running(&self) -> bool {
         !self.once && !self.dry_run
@@ -88,16 +83,15 @@ pub async fn connect(login: Login, monitor: &Monitor, retries: bool) -> Result<R
         let login = login.clone();
         // A sync that keeps running is a host itself.
         let start = move || if login.hard { Ok(login.connect()?.into()) } else { borrow_or_connect(login) };
-        let attempt = async { anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?) };
-        let error = match attempt.await {
-            Ok(remote) => return Ok(remote),
-            Err(error) => error,
-        };
-        let is_outage = match error.downcast_ref() {
-            // After an outage, the first server may reply before the others have been upgraded.
-            Some(RemoteError::Connect(ConnectError::OldServers { .. })) => has_waited,
-            Some(RemoteError::Connect(error)) => matches!(error, ConnectError::NoServer { .. } | ConnectError::Log(_)),
-            _ => true,
+        let (error, is_outage) = match tokio::task::spawn_blocking(start).await? {
+            Err(error) => (error::Error::from(error), true),
+            Ok(start) => match Remote::connect(start).await {
+                Ok(remote) => return Ok(remote),
+                // After an outage, the first server may reply before the others have been upgraded.
+                Err(error @ ConnectError::OldServers { .. }) => (error.into(), has_waited),
+                Err(error @ (ConnectError::NoServer { .. } | ConnectError::Log(_))) => (error.into(), true),
+                Err(error) => (error.into(), false),
+            },
         };
         ensure!(retries && is_outage, error);
         has_waited = true;

@@ -9,11 +9,11 @@ use crate::events::{Events, follow_feed};
 use crate::local::Disk;
 use crate::model::{Busy, ClosedShare, Node, Reason, RelPath, is_reserved};
 use crate::state::{Note, Pairing, State};
-use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use keys::ShareKeys;
 use kfs_client::Client;
+use kfs_engines::error::{Context, Error, Result, ensure};
 use kfs_engines::history::renames::path_of;
 use kfs_engines::history::restore::folders;
 use kfs_engines::remote::git_marker;
@@ -75,7 +75,7 @@ pub enum Entrance {
     Symlink,
     Closed(ClosedShare),
     /// The user is a member, but is suspended, or the share's key has changed or cannot be decrypted.
-    Locked(anyhow::Error),
+    Locked(Error),
 }
 
 impl Namespaces {
@@ -191,7 +191,7 @@ impl Namespaces {
             }
         };
         if let Some(reason) = own_suspension(&share) {
-            return Ok(Entrance::Locked(anyhow!(reason)));
+            return Ok(Entrance::Locked(reason.into()));
         }
         let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
         if self.has_other_link(&share, path).await? {

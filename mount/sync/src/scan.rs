@@ -24,10 +24,10 @@ use crate::plan::renames;
 use crate::privacy::{Layer, Links, Sources, Visit, Withheld, WorkTree, follow_links};
 use crate::remote::{Entrance, Namespaces};
 use crate::state::{Pairing, Snapshot, Update};
-use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use examine::Examiner;
 use futures_util::future::join_all;
+use kfs_engines::error::{self, Error, Result, message};
 use kfs_engines::remote::{LISTINGS_IN_FLIGHT, RemoteError};
 use proto::Ino;
 use proto::message::{Attr, FileKind};
@@ -58,7 +58,7 @@ pub struct Scanner<'a> {
 #[derive(Default)]
 pub struct Scan {
     pub items: Items,
-    pub errors: Vec<(RelPath, anyhow::Error)>,
+    pub errors: Vec<(RelPath, Error)>,
     /// The verdicts that the status lists.
     pub skipped: BTreeMap<RelPath, Verdict>,
     pub conflicts: Vec<RelPath>,
@@ -352,7 +352,7 @@ impl Scanner<'_> {
                 // Local edits wait there, so the folder is not up to date.
                 if entry.item.now.local.is_some() {
                     let reason = decide(&Facts { share: Some(closed), ..Facts::default() });
-                    self.found.errors.push((path.clone(), anyhow!("{reason}")));
+                    self.found.errors.push((path.clone(), message!("{reason}")));
                 }
                 closed
             }
@@ -372,7 +372,7 @@ impl Scanner<'_> {
     /// Adds the local side and the base to a directory's remote entries, and reads its rules.
     fn complete(&mut self, dir: &mut Dir, mut entries: Entries) -> Result<Entries> {
         self.withheld.add_sightings();
-        let mut listed = self.list_local(dir, &mut entries).map_err(anyhow::Error::from);
+        let mut listed = self.list_local(dir, &mut entries).map_err(Error::from);
         if let Some((_, id)) = dir.local {
             let errors = self.found.errors.len();
             let own_files = if listed.is_ok() { self.read_rules(dir, id) } else { Vec::new() };
@@ -563,9 +563,9 @@ impl Scanner<'_> {
         Examiner { disk, pairing, sources, withheld, base, found, parent, path }
     }
 
-    fn fail_dir(&mut self, path: RelPath, error: anyhow::Error) {
+    fn fail_dir(&mut self, path: RelPath, error: Error) {
         self.found.note(&path, |facts| facts.is_unreadable = true);
-        self.found.raced.extend(error.is::<Busy>().then(|| path.clone()));
+        self.found.raced.extend(matches!(error.kind(), error::Kind::Busy(_)).then(|| path.clone()));
         self.found.errors.push((path, error));
     }
 }

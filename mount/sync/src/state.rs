@@ -10,16 +10,15 @@ pub use pairing::Pairing;
 pub use stored::Stored;
 
 use crate::model::{Base, Hash, Node, Pause, RelPath, Side, Sketch};
-use anyhow::{Context, Result, anyhow};
 use index::{IDS, INDEX};
 use kfs_base::escape::shown;
+use kfs_engines::error::{self, Context, Result, message};
 use proto::message::FeedCursor;
 use proto::{Epoch, Ino, NamespaceId};
 use redb::{Database, ReadOnlyTable, ReadableDatabase, ReadableTable, Table, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 type Raw = &'static [u8];
@@ -215,10 +214,10 @@ impl State {
                 "delete it, and sync merges both sides without deleting",
             );
             let text = format!("cannot update {file}: {error:#}");
-            match redb_error(error) {
-                Some(error) if is_damage(&error) => anyhow!("{file} is damaged; {remedy}"),
-                Some(redb::Error::Io(_)) => anyhow!("{text}; free some disk space or check the disk"),
-                _ => anyhow!("{text}; if it is damaged, {remedy}"),
+            match error.kind() {
+                error::Kind::Damaged => message!("{file} is damaged; {remedy}"),
+                error::Kind::Local(_) => message!("{text}; free some disk space or check the disk"),
+                _ => message!("{text}; if it is damaged, {remedy}"),
             }
         })
     }
@@ -441,20 +440,4 @@ fn decode(mut row: &[u8]) -> Result<Box<Base>> {
     }
     base.content.sketch = Sketch::decode(row);
     Ok(base)
-}
-
-fn redb_error(error: anyhow::Error) -> Option<redb::Error> {
-    error
-        .downcast::<redb::DatabaseError>()
-        .map(redb::Error::from)
-        .or_else(|error| error.downcast::<redb::TransactionError>().map(redb::Error::from))
-        .or_else(|error| error.downcast::<redb::TableError>().map(redb::Error::from))
-        .or_else(|error| error.downcast::<redb::StorageError>().map(redb::Error::from))
-        .or_else(|error| error.downcast::<redb::CommitError>().map(redb::Error::from))
-        .ok()
-}
-
-fn is_damage(error: &redb::Error) -> bool {
-    matches!(error, redb::Error::Corrupted(_) | redb::Error::RepairAborted | redb::Error::UpgradeRequired(_))
-        || matches!(error, redb::Error::Io(io) if matches!(io.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof))
 }

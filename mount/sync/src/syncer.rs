@@ -7,12 +7,13 @@ mod overlap;
 mod resume;
 pub mod start;
 
-use crate::apply::ledger::{Ledger, RolledBack};
+use crate::Options;
+use crate::apply::ledger::Ledger;
 use crate::apply::transfers::Transfers;
 use crate::apply::unclosed::Overwrites;
 use crate::events::{LocalWatcher, Queue, Request, Retries, Waiters};
 use crate::local::{Disk, conflict};
-use crate::model::{Decision, Direction, Fatal, Items, Pause, RelPath, Scope, Selection, Sides};
+use crate::model::{Decision, Direction, Items, Pause, RelPath, Scope, Selection, Sides, fatal};
 use crate::plan::{Action, Plan, plan};
 use crate::privacy::{Exposed, Reloader};
 use crate::remote::{Namespaces, own_suspension};
@@ -24,10 +25,9 @@ use crate::state::{Merge, Pairing, State, Update};
 use crate::status::growing::Growing;
 use crate::status::outcome::{Goal, judge};
 use crate::status::{List, Monitor, Phase, Question};
-use crate::{Options, RootShared};
-use anyhow::{Result, anyhow, bail, ensure};
 use kfs_base::escape::shown;
 use kfs_client::CallError;
+use kfs_engines::error::{self, Error, Result, bail, ensure};
 use kfs_engines::remote::Remote;
 use kfs_sys::socket::Channel;
 use resume::Resume;
@@ -186,7 +186,8 @@ impl<'a> Syncer<'a> {
     /// Passes the next step of each path to `print`.
     pub async fn dry_run(&mut self, print: impl Fn(String) -> Result<()>) -> Result<()> {
         if let Err(error) = self.ledger.verify(&self.remote).await {
-            self.monitor.reporter.notice(format!("{}", error.downcast::<RolledBack>()?));
+            ensure!(error.kind() == error::Kind::RolledBack, error);
+            self.monitor.reporter.notice(format!("{error}"));
             let mut state = State::open(None)?;
             state.reset(self.ledger.state.meta().root)?;
             self.ledger = Ledger::new(state)?;
@@ -200,14 +201,15 @@ impl<'a> Syncer<'a> {
     }
 
     /// Records what an interrupted round has finished. If that fails, the next start compares those files.
-    pub async fn stop(mut self, error: Option<&anyhow::Error>) {
+    pub async fn stop(mut self, error: Option<&Error>) {
         self.survey.unsent.save();
         let finish = async {
             tokio::join!(self.ledger.commit(&self.disk, &self.remote), self.remote.clean_up(), self.transfers.stop())
         };
         let _ = tokio::time::timeout(STOP_TIMEOUT, finish).await;
-        self.monitor
-            .update(|report| report.problem = error.filter(|error| error.is::<Fatal>()).map(ToString::to_string));
+        self.monitor.update(|report| {
+            report.problem = error.filter(|error| error.kind() == error::Kind::Fatal).map(ToString::to_string)
+        });
         self.monitor.save(&self.disk.root);
     }
 
@@ -308,13 +310,16 @@ impl<'a> Syncer<'a> {
         Ok(())
     }
 
-    async fn recover(&mut self, error: anyhow::Error) -> Result<()> {
-        if error.is::<RolledBack>() {
+    async fn recover(&mut self, error: Error) -> Result<()> {
+        if error.kind() == error::Kind::RolledBack {
             self.monitor.reporter.notice(format!("{error}"));
             self.transfers.stop().await;
             return self.ledger.reset();
         }
-        ensure!(!self.args.once && !error.is::<Fatal>() && !error.is::<RootShared>(), error);
+        ensure!(
+            !self.args.once && error.kind() != error::Kind::Fatal && error.kind() != error::Kind::RootShared,
+            error
+        );
         self.disk.check_root()?;
         let is_shut_out = matches!(self.remote.top.client.requests().feed_head().await, Err(CallError::ShutOut));
         let suspension = if is_shut_out { self.check_access().await? } else { None };
@@ -329,7 +334,7 @@ impl<'a> Syncer<'a> {
         let (client, path) = (&self.remote.top.client, shown(&self.pairing.remote));
         let shares = match client.home().account().shares().await {
             Ok(shares) => shares,
-            Err(error) if error.is_revoked() => bail!(Fatal(
+            Err(error) if error.is_revoked() => bail!(fatal(
                 "access has been revoked, the user is disabled or the password has changed; the local files are kept: \
                  start sync again with a valid login"
                     .to_owned()
@@ -340,7 +345,7 @@ impl<'a> Syncer<'a> {
         let share = shares.iter().find(|share| share.namespace == client.namespace() && share.role.is_some());
         ensure!(
             share.is_some() || !client.namespace().is_share(),
-            Fatal(format!(
+            fatal(format!(
                 "{path} is no longer shared with you; the local files are kept, and replaced ones are in .kfs/trash: \
                  ask its owner for access"
             ))
@@ -409,7 +414,7 @@ impl<'a> Syncer<'a> {
         self.survey.planned(scope, &items, &plan, moves);
         self.differences.planned(scope, &items, &plan);
         if pairing.choices.direction == Direction::TwoWay {
-            plan.differences.iter().for_each(|path| retries.fail(path, &anyhow!(READ_ONLY), Duration::ZERO));
+            plan.differences.iter().for_each(|path| retries.fail(path, &READ_ONLY.into(), Duration::ZERO));
         }
         Ok((items, plan, corrections))
     }
@@ -418,9 +423,9 @@ impl<'a> Syncer<'a> {
         let (tree, path) = (&self.remote.top.tree, &self.pairing.remote);
         let root = tree.find(path).await?.map(|attr| attr.ino);
         if root != self.ledger.state.meta().root || root.is_none() && !self.args.dry_run {
-            ensure!(!tree.enter(path).await.is_ok_and(|now| now.root != tree.root), RootShared);
-            ensure!(!self.follow_renamed_parent().await?, RootShared);
-            bail!(Fatal(format!(
+            ensure!(!tree.enter(path).await.is_ok_and(|now| now.root != tree.root), root_shared());
+            ensure!(!self.follow_renamed_parent().await?, root_shared());
+            bail!(fatal(format!(
                 "the remote directory {} was deleted, moved, replaced or shared, or this is another account; the local files are kept: pair them again with --init REMOTE",
                 shown(&self.pairing.remote)
             )));
@@ -534,4 +539,8 @@ impl<'a> Syncer<'a> {
         });
         news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));
     }
+}
+
+fn root_shared() -> error::Error {
+    error::Error::new(error::Kind::RootShared, "the remote directory has become a share or has moved; start sync again")
 }

@@ -7,6 +7,7 @@ use kfs_base::small_file::{Survives, replace_private};
 use kfs_client::connect::{SavedLogin, load_config, logins_dir};
 use kfs_config::invitation::Invitation;
 use kfs_config::{Config, Options};
+use kfs_engines::error::Result;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -39,7 +40,7 @@ pub struct Settings {
 
 impl Attempt {
     /// Fails for an unusable invitation.
-    pub fn new(flags: &Options, invitation: Option<&Path>) -> anyhow::Result<Attempt> {
+    pub fn new(flags: &Options, invitation: Option<&Path>) -> Result<Attempt> {
         // A pipe cannot be read again.
         let lasting =
             |file: Option<&Path>| std::path::absolute(file?).ok().filter(|file| file.is_file() || !file.exists());
@@ -55,7 +56,7 @@ impl Attempt {
     }
 
     /// The settings of the login that has recently failed, if one has.
-    pub fn last_failed(timeout: Option<Duration>) -> Option<anyhow::Result<Settings>> {
+    pub fn last_failed(timeout: Option<Duration>) -> Option<Result<Settings>> {
         let file = logins_dir()?.join(FILE);
         file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_AGE)?;
         let Attempt { brokers, prefix, user, config, password_file, invitation_file, .. } =
@@ -77,7 +78,7 @@ impl Attempt {
         let _ = logins_dir().map(|dir| fs::remove_file(dir.join(FILE)));
     }
 
-    pub fn settings(self, flags: &Options) -> anyhow::Result<Settings> {
+    pub fn settings(self, flags: &Options) -> Result<Settings> {
         if let Some(invitation) = self.invitation {
             let (options, config) = invitation.config(flags)?;
             return Ok(Settings { options, config, invitation: Some(invitation) });

@@ -2,15 +2,14 @@
 
 use super::attempt::{Attempt, Settings};
 use super::{change_password, device_of, is_rejected, with_client};
-use anyhow::{Context, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_base::{errln, outln};
 use kfs_client::connect::{Access, Login, SavedLogin, user_of};
 use kfs_client::{Client, Secret};
 use kfs_config::{Config, Options, exposes_secret, is_world_readable, kafka_table};
+use kfs_engines::error::{Cause, Context, Error, Kind, Result, bail, ensure};
 use kfs_kafka::admin::doctor;
 use kfs_sys::options::Source;
-use proto::log::LogError;
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::{AccountRefusal, Device, UserName};
 use std::io::{IsTerminal, stdin};
@@ -40,7 +39,7 @@ pub struct Args {
     moved: bool,
 }
 
-pub fn run(args: &Args) -> anyhow::Result<()> {
+pub fn run(args: &Args) -> Result<()> {
     let (flags, file) = with_address(args.access.options(), args.address.as_deref())?;
     let attempt = Attempt::new(&flags, file)?;
     attempt.record();
@@ -50,8 +49,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     for file in exposed.chain(file.filter(|file| is_world_readable(file))) {
         errln!("kfs: warning: other users can read the secrets in {}; run `chmod o-r {}`", shown(file), quoted(file));
     }
-    test_kafka(&config).map_err(|error| match error.downcast_ref() {
-        Some(LogError::Refused { .. }) if invitation.is_some() => {
+    test_kafka(&config).map_err(|error| match error.kind() {
+        Kind::Login(Cause::LoginRefused) if invitation.is_some() => {
             error.context("the invitation's Kafka settings do not work; ask your administrator for a new invitation")
         }
         _ => error,
@@ -106,7 +105,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 }
 
 /// Adds an address to the flags, or returns the invitation. What parses as an address is one.
-fn with_address(mut options: Options, given: Option<&Path>) -> anyhow::Result<(Options, Option<&Path>)> {
+fn with_address(mut options: Options, given: Option<&Path>) -> Result<(Options, Option<&Path>)> {
     let Some(given) = given else { return Ok((options, None)) };
     let (source, text) = (Source::parse(given.as_os_str()), given.to_string_lossy());
     if source.is_err() && (given.exists() || !text.contains([':', '@'])) {
@@ -122,7 +121,7 @@ fn with_address(mut options: Options, given: Option<&Path>) -> anyhow::Result<(O
     Ok((options, None))
 }
 
-fn test_kafka(config: &Config) -> anyhow::Result<()> {
+fn test_kafka(config: &Config) -> Result<()> {
     let mut kafka = config.kafka_settings()?.with_client_name("kfs-cli");
     if let Some(saved) = SavedLogin::nearest(config) {
         kafka = saved.with_broker_cache(kafka);
@@ -149,12 +148,7 @@ fn await_server<T>(config: &Config, work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns the new device's name.
-async fn register(
-    client: &Client,
-    saved: &SavedLogin,
-    user: &UserName,
-    name: Option<String>,
-) -> anyhow::Result<String> {
+async fn register(client: &Client, saved: &SavedLogin, user: &UserName, name: Option<String>) -> Result<String> {
     let devices = client.account().devices().await?;
     let is_free = |name: &String| devices.iter().all(|device| device.name != *name);
     let names = match name {
@@ -178,7 +172,7 @@ async fn register(
     bail!("cannot register this device, because its name is in use; give another one with --device")
 }
 
-fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()> {
+fn replace_first_password(login: Login, invitation: &Path) -> Result<()> {
     let advice = format!("run `kfs login {}` on a terminal to choose your own", quoted(invitation));
     if !stdin().is_terminal() {
         errln!("kfs: the invitation's password stays valid, so keep the file private; {advice}");
@@ -187,7 +181,8 @@ fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()>
     errln!("kfs: choose a password; it replaces the one in the invitation");
     let Secret::Password(first) = &login.secret else { unreachable!("an invitation has no device") };
     for _ in 0..PASSWORD_PROMPTS {
-        match server::cli::read_password("kfs", None, &format!("New password for {}", login.user)) {
+        match server::cli::read_password("kfs", None, &format!("New password for {}", login.user)).map_err(Error::from)
+        {
             Ok(new) if *new == first.as_bytes() => errln!("kfs: that is the invitation's password; choose another"),
             Ok(new) => {
                 let unsure =
@@ -195,7 +190,7 @@ fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()>
                 return change_password(login, &new).with_context(unsure);
             }
             // Ctrl-C, or the end of the input.
-            Err(error) if error.is::<std::io::Error>() => break,
+            Err(error) if error.kind().is_local() => break,
             Err(error) => errln!("kfs: {error:#}"),
         }
     }
@@ -203,7 +198,7 @@ fn replace_first_password(login: Login, invitation: &Path) -> anyhow::Result<()>
 }
 
 /// The name of the device in `file`, if the server accepts it.
-fn valid_device(config: &Config, file: &Path) -> anyhow::Result<Option<String>> {
+fn valid_device(config: &Config, file: &Path) -> Result<Option<String>> {
     let Ok(login) = Login::from_config(&Config { credential: Some(file.to_owned()), ..config.clone() }) else {
         return Ok(None);
     };

@@ -5,12 +5,12 @@
 //! is private.
 
 use super::call;
-use anyhow::{Context, Result, anyhow, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use kfs_base::outln;
 use kfs_base::small_file::{Survives, commit, replace_private};
 use kfs_client::connect::{SavedLogin, overlap};
 use kfs_config::{Config, Options, kafka_table};
+use kfs_engines::error::{Context, Result, bail, ensure, message};
 use kfs_sys::mountinfo::{self, MountEntry, PROBE_TIMEOUT, ProbeResult, probe};
 use kfs_sys::options::MountOptions;
 use kfs_sys::utab;
@@ -208,7 +208,7 @@ impl Entry {
 
     fn mount_privately(&self) -> Result<()> {
         let dir = &self.dir;
-        mount(&self.source, dir, &self.options()).map_err(|error| anyhow!("{error:#}, so {FSTAB} is unchanged"))?;
+        mount(&self.source, dir, &self.options()).map_err(|error| message!("{error:#}, so {FSTAB} is unchanged"))?;
         if dir.metadata().is_ok_and(|found| found.mode() & 0o077 == 0) {
             return Ok(());
         }

@@ -4,10 +4,10 @@
 //! kfs was installed, and a folder never has two units. A path that is too long for such a name gets a hash.
 
 use super::call;
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_client::connect::{Access, load_config, logins_dir};
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_sync::Pairing;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

@@ -1,7 +1,7 @@
 //! The data directory of `kfs dev`, by default `$XDG_DATA_HOME/kfs/dev`. Only one process can use it at a time, and it
 //! is never inside the mountpoint.
 
-use anyhow::Context;
+use kfs_engines::error::{Context, Result, bail};
 use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -15,7 +15,7 @@ pub(super) struct DataDir {
 
 impl DataDir {
     /// Creates the directory if needed, and locks it.
-    pub fn open(dir: PathBuf) -> anyhow::Result<DataDir> {
+    pub fn open(dir: PathBuf) -> Result<DataDir> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -36,7 +36,7 @@ impl DataDir {
                 let mut pid = String::new();
                 // The pid is only for the error message.
                 let _ = lock.read_to_string(&mut pid);
-                anyhow::bail!(
+                bail!(
                     "another `kfs dev` (pid {}) uses {}; stop it, or choose another directory with --data",
                     pid.trim(),
                     dir.display()
@@ -85,7 +85,7 @@ impl DataDir {
     }
 
     /// Links `bin/NAME` to the running executable, so that the printed commands work wherever `kfs` is installed.
-    pub fn link_program(&self, name: &str) -> anyhow::Result<()> {
+    pub fn link_program(&self, name: &str) -> Result<()> {
         let program = std::env::current_exe().context("cannot find the path of this program")?;
         let bin = self.bin();
         std::fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
@@ -101,14 +101,14 @@ impl DataDir {
 }
 
 /// The absolute path of the given data directory, or the default.
-pub(super) fn resolve_dir(given: Option<PathBuf>) -> anyhow::Result<PathBuf> {
+pub(super) fn resolve_dir(given: Option<PathBuf>) -> Result<PathBuf> {
     match given {
         Some(dir) => Ok(std::path::absolute(dir)?),
         None => default_dir(),
     }
 }
 
-fn default_dir() -> anyhow::Result<PathBuf> {
+fn default_dir() -> Result<PathBuf> {
     let base = match std::env::var_os("XDG_DATA_HOME").map(PathBuf::from).filter(|dir| dir.is_absolute()) {
         Some(dir) => dir,
         None => {

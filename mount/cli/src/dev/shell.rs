@@ -3,8 +3,8 @@
 //! All files are in the data directory. The user's own configuration and saved logins are neither read nor changed.
 
 use super::data::DataDir;
-use anyhow::Context;
 use kfs_base::escape::quoted;
+use kfs_engines::error::{Context, Result};
 use std::path::Path;
 
 pub(super) struct Shell<'a> {
@@ -19,7 +19,7 @@ pub(super) struct Shell<'a> {
 impl Shell<'_> {
     /// Writes the program links, the configurations and the script `env`. Only the configurations have the broker's
     /// port, so a shell that has sourced `env` still works after a restart.
-    pub fn write_files(&self) -> anyhow::Result<()> {
+    pub fn write_files(&self) -> Result<()> {
         self.data.link_program("kfs")?;
         self.data.link_program("kfs-mount")?;
         let dir = self.data.shell();

@@ -2,8 +2,8 @@
 
 use super::is_dot;
 use super::search::{Search, is_empty_file};
-use anyhow::Result;
 use kfs_base::escape::shown;
+use kfs_engines::error::Result;
 use kfs_engines::job::plan::{self, Action};
 use kfs_engines::job::{Change, Extra, Fate, Node, Place, Removal, Settings, Step, Top};
 use kfs_engines::remote::{Entry, RemoteError, Tree, is_generated, is_moved, pipeline};

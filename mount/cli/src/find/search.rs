@@ -2,8 +2,8 @@
 
 use super::FindArgs;
 use crate::location::Spellings;
-use anyhow::{Context, Result};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result};
 use kfs_engines::remote::place::may_link_to_share;
 use kfs_engines::remote::{Child, Entry, RemoteError, Visited, child, is_generated, is_moved};
 use proto::message::{Attr, FileKind, Listed, Sieve};

@@ -6,6 +6,7 @@ use crate::terminal::Terminal;
 use kfs_base::escape::printable;
 use kfs_base::outln;
 use kfs_client::connect::Access;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::history::compare::{self, Change, Pair};
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
@@ -37,7 +38,7 @@ pub struct DiffArgs {
     pub path: OsString,
 }
 
-pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Result<()> {
+pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> Result<()> {
     if args.to.is_none() {
         let scope = Pattern::base_dir(&args.path).unwrap_or_else(|| args.path.clone());
         sync.before_reading(&[scope], &Terminal::default()).await?;
@@ -67,13 +68,10 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
     Ok(())
 }
 
-async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> anyhow::Result<()> {
+async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> Result<()> {
     let shown = printable(path.as_bytes());
     let top = Pair::open(&old, &new, path).await?;
-    anyhow::ensure!(
-        top.before.is_some() || top.after.is_some(),
-        "{shown}: no such file or directory in either version"
-    );
+    ensure!(top.before.is_some() || top.after.is_some(), "{shown}: no such file or directory in either version");
     if !args.json
         && let Some(before) = text(top.before.as_ref()).await?
         && let Some(after) = text(top.after.as_ref()).await?
@@ -90,7 +88,7 @@ async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> anyh
 }
 
 /// The content of a text file; empty for a missing file, `None` for anything else.
-async fn text(entry: Option<&Entry>) -> anyhow::Result<Option<String>> {
+async fn text(entry: Option<&Entry>) -> Result<Option<String>> {
     let Some(Entry { tree, path, attr }) = entry else { return Ok(Some(String::new())) };
     if attr.kind != FileKind::File || attr.size > MAX_TEXT_BYTES || attr.allocated != attr.size {
         return Ok(None);
@@ -105,7 +103,7 @@ async fn text(entry: Option<&Entry>) -> anyhow::Result<Option<String>> {
 }
 
 /// Escapes control characters for a terminal. A pipe gets the exact text, so that patch(1) can apply it.
-fn print_patch(patch: &str) -> anyhow::Result<()> {
+fn print_patch(patch: &str) -> Result<()> {
     let is_terminal = std::io::stdout().is_terminal();
     for line in patch.split_terminator('\n') {
         if is_terminal {
@@ -117,7 +115,7 @@ fn print_patch(patch: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn print_change(path: &OsStr, change: Change, attr: &Attr, json: bool) -> anyhow::Result<()> {
+fn print_change(path: &OsStr, change: Change, attr: &Attr, json: bool) -> Result<()> {
     let word = match change {
         Change::Added => "added",
         Change::Deleted => "deleted",

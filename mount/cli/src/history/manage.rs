@@ -2,16 +2,15 @@
 
 use super::scope::SnapshotScope;
 use crate::terminal::Terminal;
-use anyhow::{Context, ensure};
 use indicatif::BinaryBytes;
 use kfs_base::consent::ADD_YES;
 use kfs_base::escape::printable;
 use kfs_base::outln;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::history::when::{self, Moment, local_time, part_name, version_id};
 use kfs_engines::history::{original, snapshots};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::session::Session;
-use kfs_engines::report::Reporter;
 use proto::message::{Mark, Snapshot, When};
 use serde_json::json;
 
@@ -48,7 +47,7 @@ pub enum SnapshotCommand {
     },
 }
 
-pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
+pub fn snapshot(command: SnapshotCommand) -> Result<()> {
     match command {
         SnapshotCommand::Create { scope, mut at, name } => scope.run(true, at.is_none(), async |tree, around| {
             // In a share, an id is one of its own.
@@ -89,17 +88,17 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
 }
 
 /// Fails with `outcome` unless the user agrees that `what` is deleted for good.
-pub async fn confirm_erasure(what: &str, has_yes: bool, outcome: &'static str) -> anyhow::Result<()> {
+pub async fn confirm_erasure(what: &str, has_yes: bool, outcome: &'static str) -> Result<()> {
     let effect = format!("this permanently deletes {what}");
-    Terminal::default().with_yes(has_yes).confirm(effect, ADD_YES).await.context(outcome)
+    Terminal::default().with_yes(has_yes).ask(effect, ADD_YES).await.context(outcome)
 }
 
 /// Whether the share has a snapshot that is no part of a home's.
-async fn has_own_snapshots(share: Option<&Tree>) -> anyhow::Result<bool> {
+async fn has_own_snapshots(share: Option<&Tree>) -> Result<bool> {
     Ok(parts_in(share).await?.iter().flatten().any(|snapshot| when::snapshot_name(&snapshot.name).is_ok()))
 }
 
-async fn parts_in(share: Option<&Tree>) -> anyhow::Result<Option<Vec<Snapshot>>> {
+async fn parts_in(share: Option<&Tree>) -> Result<Option<Vec<Snapshot>>> {
     let Some(share) = share else { return Ok(None) };
     Ok(Some(share.session.snapshots().await?))
 }
@@ -113,7 +112,7 @@ fn id_here(home: &Session, parts: &Option<Vec<Snapshot>>, name: &str, mark: Mark
     }
 }
 
-async fn list(session: &Session, parts: &Option<Vec<Snapshot>>, json: bool) -> anyhow::Result<()> {
+async fn list(session: &Session, parts: &Option<Vec<Snapshot>>, json: bool) -> Result<()> {
     for Snapshot { name, mark, created, .. } in session.snapshots().await? {
         let (id, time, created) = (id_here(session, parts, &name, mark), local_time(mark.time), local_time(created));
         if json {

@@ -3,10 +3,10 @@
 use super::manage::confirm_erasure;
 use super::scope::{Erasure, name_shares, own_shares};
 use crate::terminal::Terminal;
-use anyhow::{Context, Result, ensure};
 use indicatif::BinaryBytes;
 use kfs_base::escape::{quoted, shown};
 use kfs_base::outln;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::history::editor_files::EditorFiles;
 use kfs_engines::history::purge::Purge;
 use kfs_engines::history::when::{Moment, describe};

@@ -3,11 +3,11 @@
 use crate::connection;
 use crate::location::{Intent, Location};
 use crate::terminal::Terminal;
-use anyhow::{Context, Result};
 use kfs_base::consent::can_ask;
 use kfs_base::escape::shown;
 use kfs_base::outln;
 use kfs_client::connect::Access;
+use kfs_engines::error::{Context, Hint, Result};
 use kfs_engines::history::before_sharing::{PUBLISHES, list_published};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::when::{self, Moment, version_id};
@@ -144,8 +144,8 @@ async fn confirm_publishing(
         return Ok(());
     }
     list_published(live, path, source, reporter).await?;
-    let remedy = format!("to confirm that, pass --at with the id of version {}", source.describe());
-    reporter.confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")
+    let remedy = Hint::ConsentToVersion(source.describe());
+    reporter.confirm(PUBLISHES.to_owned(), remedy).await.context("nothing was restored")
 }
 
 async fn print_plan(home: &Tree, path: &OsStr, at: &Moment, mode: Mode) -> Result<()> {

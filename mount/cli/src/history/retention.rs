@@ -3,9 +3,9 @@
 use super::manage::confirm_erasure;
 use super::purge::erase;
 use super::scope::{Erasure, name_shares, own_shares};
-use anyhow::{Context, Result};
 use indicatif::BinaryBytes;
 use kfs_base::{errln, outln};
+use kfs_engines::error::{Context, Result};
 use kfs_engines::history::duration_text;
 use kfs_engines::remote::Tree;
 use proto::message::{HistoryRequest, Op, SessionOp, ShareInfo, ShareUsage};

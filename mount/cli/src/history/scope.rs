@@ -3,11 +3,11 @@
 use crate::connection;
 use crate::location::{Intent, Location};
 use crate::terminal::Terminal;
-use anyhow::{Context, Result, ensure};
 use kfs_base::consent::can_ask;
 use kfs_base::escape::shown;
 use kfs_client::Account;
 use kfs_client::connect::Access;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{is_own, path_of};
 use proto::message::{FileKind, Role, ShareInfo};

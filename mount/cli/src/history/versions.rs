@@ -3,18 +3,19 @@
 use crate::list::{LsArgs, long_line, to_json};
 use kfs_base::escape::printable;
 use kfs_base::outln;
+use kfs_engines::error::{Kind, Result};
 use kfs_engines::history::author;
 use kfs_engines::history::versions::{NamedVersion, not_in_history};
 use kfs_engines::history::when::{local_time, version_id};
 use kfs_engines::history::{before_sharing, original};
 use kfs_engines::remote::is_transient;
-use kfs_engines::remote::{Pattern, RemoteError, Tree};
+use kfs_engines::remote::{Pattern, Tree};
 use proto::message::{MarkId, Version, VersionAuthors};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -> anyhow::Result<()> {
+pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -> Result<()> {
     let tree = &home.enter(path).await?;
     let now = tree.session.mark_now().await?;
     let versions = original::all_versions(home, tree, path).await?;
@@ -50,11 +51,11 @@ pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -
     Ok(())
 }
 
-pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> anyhow::Result<()> {
+pub async fn print_deleted(home: &Tree, path: &OsStr, args: &LsArgs) -> Result<()> {
     let tree = &home.enter(path).await?;
     let pattern = Path::new(path).file_name().and_then(|name| Pattern::parse(name.as_bytes()));
     let deleted = match (before_sharing::list_deleted(home, tree, path).await, pattern.zip(Path::new(path).parent())) {
-        (Err(error), Some((pattern, dir))) if matches!(error.downcast_ref(), Some(RemoteError::NoDirectory { .. })) => {
+        (Err(error), Some((pattern, dir))) if error.kind() == Kind::NoDirectory => {
             let all = before_sharing::list_deleted(home, tree, dir.as_os_str()).await?;
             all.into_iter().filter(|(name, _)| pattern.matches(name.as_bytes())).collect()
         }

@@ -2,11 +2,11 @@
 
 use super::argument::{Argument, HISTORY_DIR, Start, url};
 use super::{Intent, Location, Origin, from_root, local_places};
-use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::{quoted, shown};
 use kfs_engines::arguments::JOBS_IN_FLIGHT;
-use kfs_engines::remote::{Advised, Pattern, RemoteError, Tree};
+use kfs_engines::error::{Context, Error, Kind, Result, bail, ensure};
+use kfs_engines::remote::{Pattern, Tree};
 use kfs_sys::mountinfo;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -126,14 +126,11 @@ pub async fn refuse_local(paths: impl Iterator<Item = &Path>, intent: Intent) ->
 }
 
 /// Adds advice to the error for a missing remote path that the user may have meant in a mount or synced folder.
-pub fn explain_missing<'a>(error: anyhow::Error, mut from_root: impl Iterator<Item = &'a Path>) -> anyhow::Error {
-    let Some(RemoteError::NotFound { path: missing } | RemoteError::NoDirectory { path: missing }) =
-        error.downcast_ref()
-    else {
-        return error;
-    };
+pub fn explain_missing<'a>(error: Error, mut from_root: impl Iterator<Item = &'a Path>) -> Error {
+    let is_missing = matches!(error.kind(), Kind::NotFound | Kind::NoDirectory) && !error.has_advice();
+    let (true, Some(missing)) = (is_missing, error.path()) else { return error };
     if missing.split('/').any(|name| name == HISTORY_DIR) {
-        return Advised::wrap(error, "only a mount has .kfs-history: name the current path, and add --at WHEN");
+        return error.with_advice("only a mount has .kfs-history: name the current path, and add --at WHEN");
     }
     if let Some(path) = from_root.find(|path| shown(path) == *missing)
         && local_places::holding(&local_places::of_kfs(), path).is_some()
@@ -142,7 +139,7 @@ pub fn explain_missing<'a>(error: anyhow::Error, mut from_root: impl Iterator<It
         && remote != super::from_root(path)
     {
         let advice = format!("with a connection flag, paths start at the root: write {}", url(remote));
-        return Advised::wrap(error, advice);
+        return error.with_advice(advice);
     }
     error
 }

@@ -2,8 +2,8 @@
 //! the remote root.
 
 use super::{Origin, from_root};
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::{quoted, shown};
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::{SCHEME, join, means_directory, strip_scheme};
 use kfs_sys::mountinfo::{self, MountEntry};
 use std::ffi::{OsStr, OsString};

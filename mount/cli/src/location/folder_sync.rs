@@ -1,8 +1,8 @@
 //! Lets a command, which acts on the server, wait for the sync of the folder that it runs in.
 
 use super::{Origin, from_root};
-use anyhow::{Result, bail, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, bail, ensure};
 use kfs_engines::report::Reporter;
 use kfs_sync::status::commands;
 use kfs_sync::status::lag::Lag;

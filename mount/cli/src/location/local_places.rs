@@ -3,8 +3,8 @@
 
 use super::argument::url;
 use super::{Intent, Location, from_root};
-use anyhow::{Result, bail, ensure};
 use kfs_base::escape::{quoted, shown};
+use kfs_engines::error::{Result, bail, ensure};
 use kfs_engines::remote::Tree;
 use kfs_sys::dir_list::DirList;
 use kfs_sys::mountinfo;

@@ -1,13 +1,13 @@
 //! Logs a command in: through its mount or running sync where that lends its login, or else by itself.
 
 use super::{Location, Origin, has_connection_flags, has_login};
-use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::LocalBoxFuture;
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, Login, SavedLogin, load_config, load_config_offline, overlap};
 use kfs_client::lending;
 use kfs_config::Config;
-use kfs_engines::remote::{Advised, Remote, Tree};
+use kfs_engines::error::{self, Context, Error, Result, bail, ensure};
+use kfs_engines::remote::{Remote, Tree};
 use kfs_sys::control::{self, ControlError};
 use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
@@ -18,7 +18,7 @@ use proto::login::DeviceCredential;
 pub struct Connecting {
     pub remote: LocalBoxFuture<'static, Result<Remote>>,
     /// Completes if the command has lost its only way to the server.
-    pub lost: LocalBoxFuture<'static, anyhow::Error>,
+    pub lost: LocalBoxFuture<'static, Error>,
 }
 
 impl Location {
@@ -67,12 +67,12 @@ impl Location {
         let connect = async {
             let own = load_config_offline(&self.access.options())?;
             ensure!(own.credential.is_some() || own.password_file.is_some(), "it needs a password");
-            let start = move || anyhow::Ok(lending::borrow_or_connect(Login::from_config(&own)?)?);
-            anyhow::Ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?)
+            let start = move || error::ok(lending::borrow_or_connect(Login::from_config(&own)?)?);
+            error::ok(Remote::connect(tokio::task::spawn_blocking(start).await??).await?)
         };
         let advice = "run the command in the mount or synced folder, or start a remote path with kfs:///";
         let failure = "nothing was changed: cannot check whether your own login has that path too";
-        connect.await.context(failure).map_err(|error| Advised::wrap(error, advice))
+        connect.await.context(failure).map_err(|error| error.with_advice(advice))
     }
 
     fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {

@@ -1,8 +1,8 @@
 //! Finds the mount or synced folder that holds a local path.
 
 use super::from_root;
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{ALIAS, SHARED};
 use kfs_sync::status::SOCKET_FILE;

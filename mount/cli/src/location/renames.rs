@@ -1,10 +1,10 @@
 //! Refuses to change a local path that a rename has separated from the remote path of the same name.
 
 use super::{Origin, from_root};
-use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::{quoted, shown};
 use kfs_engines::arguments::JOBS_IN_FLIGHT;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::remote::Tree;
 use kfs_sync::Counterpart;
 use kfs_sys::mountinfo;

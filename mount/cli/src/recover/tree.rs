@@ -3,8 +3,8 @@
 //! Every entry gets an unused name, and every subdirectory is newly created. So nothing is overwritten, and no symlink
 //! leads out of the target directory. A [`Name`] cannot contain `/` or be `..`.
 
-use anyhow::Context;
 use kfs_client::Links;
+use kfs_engines::error::{Context, Result};
 use proto::message::{Delete, Op, RenameHow, Upload};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ impl Tree<'_> {
     }
 
     /// Returns a directory's local path. Creates the directory and its parents if needed.
-    pub fn dir(&mut self, ino: Ino) -> anyhow::Result<PathBuf> {
+    pub fn dir(&mut self, ino: Ino) -> Result<PathBuf> {
         let (mut missing, mut next) = (Vec::new(), Some(ino));
         // The parents can form a cycle if only some renames became conflicts.
         while let Some(dir) = next.filter(|dir| self.created_path(*dir).is_none() && !missing.contains(dir)) {
@@ -90,7 +90,7 @@ impl Tree<'_> {
     }
 
     /// Creates the inode's parents, then calls `make` with its path. `make` must fail if the path exists.
-    pub fn make(&mut self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
+    pub fn make(&mut self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
         if let Some((dir, _)) = self.names.get(&ino) {
             self.dir(*dir)?;
         }
@@ -103,7 +103,7 @@ impl Tree<'_> {
 
     /// Creates the inode under its name. Falls back to `inode-N`, and then to the top directory, because the local
     /// filesystem may reject the name or the path's length.
-    fn create_with_fallback(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
+    fn create_with_fallback(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> Result<PathBuf> {
         let number = OsString::from(format!("inode-{}", ino.0));
         if let Some((dir, name)) = self.names.get(&ino) {
             let dir = self.created_path(*dir).unwrap_or(self.top);

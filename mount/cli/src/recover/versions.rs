@@ -2,6 +2,7 @@
 
 use super::Change;
 use kfs_client::ContentKeys;
+use kfs_engines::error::Result;
 use proto::Ino;
 use proto::message::{AttrChange, FileKind, NewInode, Op, Upload, WriteAt};
 use rustix::fs::{FallocateFlags, fallocate};
@@ -86,7 +87,7 @@ impl Version<'_> {
     }
 
     /// Writes the version to the empty file at `path`. Reports each missing piece on stderr, and returns their number.
-    pub fn write(&self, path: &Path, keys: &ContentKeys) -> anyhow::Result<usize> {
+    pub fn write(&self, path: &Path, keys: &ContentKeys) -> Result<usize> {
         let (file, mut missing) = (OpenOptions::new().write(true).open(path)?, 0);
         let mut report_missing = |what: std::fmt::Arguments| {
             missing += 1;

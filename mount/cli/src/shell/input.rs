@@ -1,6 +1,6 @@
 //! Reads the shell's lines, with a line editor on a terminal. The history stays in memory, because it holds file names.
 
-use anyhow::Result;
+use kfs_engines::error::{Error, Result, message};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustyline::error::ReadlineError;
 use rustyline::history::DefaultHistory;
@@ -34,12 +34,12 @@ impl Input {
         let editor = self.editor.insert(editor);
         match line {
             Ok(line) => {
-                editor.add_history_entry(line.as_str())?;
+                editor.add_history_entry(line.as_str()).map_err(Error::wrap)?;
                 Ok(Some(line.into_bytes()))
             }
             Err(ReadlineError::Interrupted) => Ok(Some(Vec::new())),
             Err(ReadlineError::Eof) => Ok(None),
-            Err(error) => Err(anyhow::anyhow!("cannot read from the terminal: {error}")),
+            Err(error) => Err(message!("cannot read from the terminal: {error}")),
         }
     }
 
@@ -54,7 +54,7 @@ impl Input {
 }
 
 fn new_editor(history: DefaultHistory) -> Result<DefaultEditor> {
-    let mut editor = DefaultEditor::with_history(Config::default(), history)?;
+    let mut editor = DefaultEditor::with_history(Config::default(), history).map_err(Error::wrap)?;
     // A Ctrl-D that was typed during a command arrives as NUL.
     editor.bind_sequence(KeyEvent::ctrl('@'), Cmd::EndOfFile);
     Ok(editor)

@@ -1,8 +1,8 @@
 //! Resolves the shell's paths: remote ones against its working directory, local ones as a Unix shell would.
 
 use crate::location::as_url;
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::remote::{means_directory, strip_scheme};
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;

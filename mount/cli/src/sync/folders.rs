@@ -1,6 +1,7 @@
 //! The list of this user's synced folders, for `kfs status` and `kfs doctor` without a path.
 
 use crate::location::Origin;
+use kfs_engines::error::Result;
 use kfs_sync::status::{self, Report};
 use kfs_sys::dir_list::DirList;
 use std::collections::BTreeSet;
@@ -14,7 +15,7 @@ pub fn register(dir: &Path) {
 }
 
 /// The reports of the listed folders and of the one around the working directory. Drops those that are gone.
-pub fn reports() -> Vec<(PathBuf, anyhow::Result<Report>)> {
+pub fn reports() -> Vec<(PathBuf, Result<Report>)> {
     let mut dirs = BTreeSet::new();
     if let Some(list) = list() {
         for dir in list.dirs() {

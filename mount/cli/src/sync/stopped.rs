@@ -1,10 +1,9 @@
 //! Lets other commands check and sync a folder whose sync is stopped.
 
-use super::Interrupted;
 use super::turn::Turn;
 use crate::location::{FolderSync, Location};
-use anyhow::Result;
 use kfs_base::escape::shown;
+use kfs_engines::error::{Kind, Result};
 use kfs_sync::status::path::{self, PathStatus, Unsent};
 use kfs_sync::status::{Report, is_running};
 use kfs_sync::{Direction, Pairing};
@@ -36,7 +35,7 @@ pub fn catch_up(sync: FolderSync, location: &Location) -> Result<FolderSync> {
     }
     let deadline = Instant::now() + FolderSync::TIMEOUT;
     match super::once_until(dir.clone(), Some(deadline)) {
-        Err(error) if error.is::<Interrupted>() => return Err(error),
+        Err(error) if error.kind() == Kind::Interrupted => return Err(error),
         // The command may be the remedy, such as a deletion that frees the quota.
         Err(error) if Instant::now() < deadline => {
             kfs_base::errln!("kfs: warning: cannot sync {}: {error:#}", shown(&dir));

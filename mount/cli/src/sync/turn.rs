@@ -3,8 +3,8 @@
 //! A flush keeps its turn until it ends, and a sync only until it serves requests. So a flush never makes a sync fail
 //! to start, and it finds every sync that has started.
 
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, ensure};
 use kfs_sync::STATE_DIR;
 use std::fs::{File, TryLockError};
 use std::path::Path;

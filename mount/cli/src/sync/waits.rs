@@ -1,5 +1,6 @@
 //! Says which path `kfs flush` or `--once` is waiting for.
 
+use kfs_engines::error::Error;
 use kfs_sync::status::{Monitor, Report};
 use std::io::{IsTerminal, stderr};
 use std::path::{Path, PathBuf};
@@ -38,7 +39,7 @@ pub(super) async fn tell_regularly(dir: PathBuf, monitor: Arc<Monitor>) {
 }
 
 /// Adds the path to the error of a timeout.
-pub(super) fn explain(error: anyhow::Error, dir: &Path, monitor: &Monitor) -> anyhow::Error {
+pub(super) fn explain(error: Error, dir: &Path, monitor: &Monitor) -> Error {
     match report(dir, monitor).awaited() {
         Some(text) => error.context(text),
         None => error,

@@ -5,12 +5,12 @@
 use super::{WatchArgs, flatten, open, to_json};
 use crate::connection::with_connection;
 use crate::location::Location;
-use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kfs_base::escape::{printable, shown};
 use kfs_base::{errln, outln};
 use kfs_client::connect::Login;
+use kfs_engines::error::{Error, Kind, Result, ensure, message};
 use kfs_engines::remote::Remote;
 use kfs_engines::watch::{SavedCursor, Watch, WatchError};
 use kfs_kafka::admin::publisher::Publisher;
@@ -43,7 +43,7 @@ struct Pipeline<'a> {
 pub(super) fn run(args: &WatchArgs, location: &Location, topic: &str) -> Result<()> {
     let login = Login::from_config(location.config()?)?;
     let mut publisher = Publisher::new(login.kafka.clone(), topic)
-        .map_err(|reason| anyhow!("cannot publish to '{}': {reason}", shown(topic)))?;
+        .map_err(|reason| message!("cannot publish to '{}': {reason}", shown(topic)))?;
     let config = login.connect()?;
     publisher.check()?;
     let publisher = Arc::new(Mutex::new(publisher));
@@ -68,7 +68,7 @@ impl Pipeline<'_> {
         };
         loop {
             let Err(error) = self.follow(home, since.take()).await;
-            if !error.downcast_ref().is_some_and(WatchError::is_reset) {
+            if error.kind() != Kind::CursorLost {
                 return Err(error);
             }
             self.accept_lost_cursor(&error)?;
@@ -76,7 +76,7 @@ impl Pipeline<'_> {
         }
     }
 
-    fn accept_lost_cursor(&self, cause: &anyhow::Error) -> Result<()> {
+    fn accept_lost_cursor(&self, cause: &Error) -> Result<()> {
         ensure!(self.args.rescan, "{cause:#}; add --rescan to publish all existing files and continue");
         errln!("kfs: {cause:#}; publishing all existing files");
         Ok(())
@@ -88,7 +88,7 @@ impl Pipeline<'_> {
         match since {
             // A mistyped --since must not replace the saved cursor.
             Some(_) if self.args.since.is_some() => {
-                watch.check_cursor().await.map_err(|error| anyhow!("{error}; correct or omit --since"))?;
+                watch.check_cursor().await.map_err(|error| message!("{error}; correct or omit --since"))?;
             }
             Some(_) => watch.check_cursor().await.map_err(flatten)?,
             None if self.args.rescan => watch.include_existing().await.map_err(flatten)?,

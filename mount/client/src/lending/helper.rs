@@ -6,7 +6,7 @@ use super::host::{Host, Listening, serve};
 use super::key_of;
 use crate::connect::Login;
 use crate::{Client, ConnectError, Secret, Start};
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use kfs_base::mutex::lock;
 use kfs_kafka::settings::properties::{METADATA_ONLY, UPLOAD_BYTES};
 use kfs_kafka::{KafkaLog, KafkaSettings};
@@ -160,10 +160,11 @@ fn spawn(listener: UnixListener, settings: &Settings) -> io::Result<()> {
 }
 
 /// How long an idle helper stays. Zero means that none starts.
-pub(super) fn linger() -> anyhow::Result<Duration> {
+pub(super) fn linger() -> Result<Duration, ConnectError> {
     match std::env::var("KFS_LINGER").unwrap_or_default().trim() {
         "" => Ok(DEFAULT_LINGER),
         "0" | "0s" => Ok(Duration::ZERO),
-        text => kfs_config::parse_duration(text).map_err(|why| anyhow!("environment variable KFS_LINGER: {why}")),
+        text => kfs_config::parse_duration(text)
+            .map_err(|why| ConnectError::Settings { reason: format!("environment variable KFS_LINGER: {why}") }),
     }
 }

@@ -34,6 +34,8 @@ pub enum ConnectError {
     Protocol { reason: String },
     #[error("cannot use the keys of {user}: {reason}")]
     Keys { user: UserName, reason: String },
+    #[error("{reason}")]
+    Settings { reason: String },
     /// The mount or sync whose login a command has borrowed is gone or silent.
     #[error("{reason}")]
     Lender { reason: String },

@@ -1,12 +1,12 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
+use crate::error::Result;
 use crate::job::plan::{Action, Existing, Extras, Policy};
 use crate::job::{Extra, Fate, Job, Node, Selection, Source, Step, Top};
 use crate::remote::place::device_number;
 use crate::remote::session::SessionError;
 use crate::remote::{Entry, RemoteError, Tree};
 use crate::report::{Failures, Reporter};
-use anyhow::Result;
 use proto::Name;
 use proto::message::{Attr, FileKind, Refusal};
 use std::ffi::{OsStr, OsString};

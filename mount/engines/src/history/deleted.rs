@@ -3,6 +3,7 @@
 //! A directory that was deleted and created again has a new inode. Its deleted names include those of its predecessors.
 
 use super::is_internal;
+use crate::error::Result;
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, child, no_directory};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -44,7 +45,7 @@ pub(super) struct Contents {
 }
 
 /// Lists the deleted names of a directory in name order, each with its last version.
-pub async fn list(tree: &Tree, path: &OsStr) -> anyhow::Result<Vec<(Name, Version)>> {
+pub async fn list(tree: &Tree, path: &OsStr) -> Result<Vec<(Name, Version)>> {
     tree.session.mark_now().await?;
     let dir = Directory::open(tree, path, &tree.names(path)?).await?;
     let current = match dir.live {

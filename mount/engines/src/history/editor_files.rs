@@ -2,8 +2,8 @@
 
 use super::deleted::Directory;
 use super::versions;
+use crate::error::Result;
 use crate::remote::{Tree, child};
-use anyhow::Result;
 use proto::Name;
 use proto::message::FormerEntry;
 use std::collections::BTreeSet;

@@ -8,8 +8,8 @@
 use super::deleted::{self, each_former};
 use super::renames::previous_mark;
 use super::{is_internal, versions};
+use crate::error::{self, Result};
 use crate::remote::{RemoteError, Tree, Visited, pipeline, walk};
-use anyhow::Result;
 use indicatif::ProgressBar;
 use proto::message::{Attr, FileKind, Listing, Mark, MarkId, Op, Version, View};
 use proto::{Ino, Name, Position, Time};
@@ -142,7 +142,7 @@ impl Search<'_> {
                     attr => (changed, written) = (changed.max(attr.ctime), written.max(attr.version)),
                 })
                 .await?;
-            anyhow::Ok(Visited { output: Some((Directory { mark, attr, changed, ended: None }, written)), children })
+            error::ok(Visited { output: Some((Directory { mark, attr, changed, ended: None }, written)), children })
         };
         let add = |(dir, written): (Directory, Position)| {
             self.written = self.written.max(written);
@@ -195,7 +195,7 @@ impl Search<'_> {
         if !is_within_gap(latest.get().mark.until, earliest) {
             // Removals can go on for a minute without a mark. The parents' ctimes show when the removals ended.
             let (tree, path) = (&self.tree.at(earliest), self.path);
-            let read = |&ino: &Ino| async move { anyhow::Ok(tree.linked_inode(path, ino).await?) };
+            let read = |&ino: &Ino| async move { error::ok(tree.linked_inode(path, ino).await?) };
             let parents = pipeline(latest.get().parents.iter().map(read)).await?;
             if !parents.iter().flatten().any(|dir| is_within_gap(dir.ctime, earliest)) {
                 return Ok(None);

@@ -2,9 +2,9 @@
 
 use super::when::Moment;
 use super::{original, past};
+use crate::error::Result;
 use crate::remote::{Pattern, RemoteError, Tree};
 use crate::report::Silent;
-use anyhow::Result;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::slice::from_ref;

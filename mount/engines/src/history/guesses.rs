@@ -5,8 +5,8 @@
 use super::identity::Relatives;
 use super::renames::path_of;
 use super::versions::{NamedVersion, under_all_names};
+use crate::error::{self, Result};
 use crate::remote::{Tree, pipeline};
-use anyhow::Result;
 use proto::Ino;
 use proto::chunk::ValuePurpose;
 use proto::message::{Attr, FormerEntry, Op, Upload, Version, XattrHow};
@@ -83,7 +83,7 @@ pub(super) async fn earlier_files(
 ) -> Result<Vec<EarlierFile>> {
     let reads = versions.iter().map(|version| async move {
         let all = Guess::read_all(&tree.at(version.last), path, &version.attr).await?;
-        anyhow::Ok(all.into_iter().map(move |guess| (guess, version)))
+        error::ok(all.into_iter().map(move |guess| (guess, version)))
     });
     let guesses = pipeline(reads).await?.into_iter().flatten();
     let guesses = guesses.filter(|(guess, _)| relatives.get(guess.ino).is_some() && !purged.contains(&guess.dir));

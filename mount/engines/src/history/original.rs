@@ -5,9 +5,9 @@
 use super::renames::path_of;
 use super::versions::{self, NamedVersion};
 use super::when::HOME_ID_PREFIX;
+use crate::error::Result;
 use crate::remote::{Tree, child, moved_name};
 use crate::report::Reporter;
-use anyhow::Result;
 use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{FileKind, HistoryRequest, Mark, MarkId, ShareInfo, When};

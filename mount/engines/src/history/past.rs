@@ -4,10 +4,10 @@ use super::compare::same_content;
 use super::original;
 use super::versions::{NamedVersion, not_in_history};
 use super::when::{Moment, describe, part_name, version_id};
+use crate::error::{Context, Hint, Kind, Result, bail, ensure, message};
 use crate::remote::place::Place;
 use crate::remote::{Tree, names};
 use crate::report::{Reporter, Silent};
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Attr, FileKind, Mark, When};
@@ -54,7 +54,7 @@ pub async fn previous(
     match current.as_ref().or(versions.last().map(|named| &named.version.attr)) {
         None => return Err(not_in_history(live, path).await),
         Some(attr) if attr.kind == FileKind::Dir => {
-            bail!("{} is a directory; choose a version with --at, such as `--at yesterday`", shown(path))
+            bail!(message!("{} is a directory", shown(path)).with_hint(Hint::ChooseVersion))
         }
         Some(_) => {}
     }
@@ -103,9 +103,12 @@ pub async fn select(
         }
         ensure!(
             !matches!(at.readings(), [When::Snapshot(_)]),
-            "your snapshot of that name does not contain {} as part of this shared folder; use an id from \
+            message!(
+                "your snapshot of that name does not contain {} as part of this shared folder; use an id from \
                  `kfs versions`, or a name from `kfs snapshot list --share PATH`",
-            shown(&paths[0])
+                shown(&paths[0])
+            )
+            .with_kind(Kind::Expired)
         );
     }
     let mark = own.resolve(&live.session).await?;

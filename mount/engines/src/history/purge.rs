@@ -7,10 +7,10 @@ use super::deleted::{Directory, each_former};
 use super::identity::{Relatives, last_path};
 use super::versions::NamedVersion;
 use super::{guesses, is_internal, renames, versions};
+use crate::error::{self, Context, Result, bail, ensure};
 use crate::remote::session::SessionError;
 use crate::remote::{Tree, Visited, child, gather, pipeline};
 use crate::report::{Reporter, Work};
-use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
@@ -137,7 +137,7 @@ impl Purge {
             with_xattrs.extend(deleted.into_iter().filter(|version| version.attr.has_xattrs));
         }
         let mut relatives = Relatives::default();
-        let load = async { anyhow::Ok(relatives.load(&tree.session, seen.iter().copied().collect()).await?) };
+        let load = async { error::ok(relatives.load(&tree.session, seen.iter().copied().collect()).await?) };
         tokio::try_join!(purge.add(path, &below), load)?;
         // Add earlier inodes only of files whose last inode is purged. A file that lives on elsewhere keeps them.
         let ended = &relatives.heads() & &BTreeSet::from_iter(purge.inodes.iter().copied());
@@ -237,7 +237,7 @@ impl Purge {
     async fn may_be_part(&self, path: &OsStr, file: &Version, entries: &[FormerEntry]) -> Result<bool> {
         let first_chunk = async |version: &Version| {
             let page = self.tree.at(version.last).extents(path, version.attr.ino, 0).await?;
-            anyhow::Ok(page.extents.first().map(|extent| extent.chunk))
+            error::ok(page.extents.first().map(|extent| extent.chunk))
         };
         let chunk = first_chunk(file).await?;
         for FormerEntry { version, .. } in entries {

@@ -19,10 +19,10 @@ pub use plan::{Step, plan};
 
 use super::when::{Moment, describe, version_id};
 use super::{original, past, renames};
+use crate::error::{self, Context, Hint, Result, ensure};
 use crate::job::plan::{Existing, Extras, Policy};
 use crate::remote::{self, RemoteError, Tree, pipeline};
 use crate::report::{Failures, Reporter};
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Attr, FileKind, Mark, Op, SessionOp, ShareInfo, When};
 use std::ffi::OsStr;
@@ -120,7 +120,7 @@ impl Source {
             let past = live.at(self.mark).rooted_at(path, self.attr.ino)?;
             let Some(origin) = past.linked_inode(path, share.origin).await? else { return Ok(false) };
             let Some(old_path) = renames::path_of(&past, path, origin).await? else { return Ok(false) };
-            anyhow::Ok(live.enter(&old_path).await?.root.namespace() == share.namespace)
+            error::ok(live.enter(&old_path).await?.root.namespace() == share.namespace)
         };
         let created = live.own_shares().await?.into_iter().filter(|it| it.origin.namespace() == live.root.namespace());
         Ok(pipeline(created.map(&find)).await?.contains(&true))
@@ -151,11 +151,9 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
     let (undo, swept) = tokio::join!(hold::take(&target.live.session, Some(&source), mode), sweep);
     let undo = undo.with_context(unchanged)?;
     swept.with_context(unchanged)?;
-    let retry = match parts.is_empty() && (source.original.is_none() || source.is_before_sharing()) {
-        true => format!("with --at {}", original::qualify(version_id(&source.mark), source.is_before_sharing())),
-        // No id selects the same state of the shares.
-        false => "again".to_owned(),
-    };
+    // No id selects the same state of the shares.
+    let has_id = parts.is_empty() && (source.original.is_none() || source.is_before_sharing());
+    let source_id = has_id.then(|| original::qualify(version_id(&source.mark), source.is_before_sharing()));
     let restored = async {
         let mut batch = Batch::new(target, mode, undo);
         batch.original.clone_from(&source.original);
@@ -181,9 +179,7 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         if mode == Mode::Keep {
             return super::undelete::unfinished(error, path);
         }
-        let (path, undo) = (shown(path), version_id(&undo));
-        error.context(format!(
-            "{path} is not fully restored (restore it {retry} to finish, or with --at {undo} to go back)"
-        ))
+        let hint = Hint::FinishOrUndoRestore { source: source_id, undo: version_id(&undo) };
+        error.context(format!("{} is not fully restored", shown(path))).with_hint(hint)
     })
 }

@@ -5,12 +5,14 @@
 
 use super::original;
 use super::when::{Moment, part_name};
+use crate::error::{self, Context, Result, bail, ensure};
 use crate::remote::place::path_of;
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{Tree, in_each_share};
 use crate::report::Reporter;
-use anyhow::{Context, Result, bail, ensure};
 use proto::message::{HistoryRequest, Mark, Op, Refusal, SessionOp, ShareInfo, Snapshot, When};
+
+const OLDER_PART_REMEDY: &str = "choose another name, or delete that one with `kfs snapshot delete --share PATH`";
 
 /// Creates a snapshot and waits until it is durable. A share that fails does not prevent the rest of the snapshot.
 pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn Reporter) -> Result<Mark> {
@@ -28,7 +30,7 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
     let create_part = async |share: &ShareInfo, session: &Session, part: &str| {
         ensure!(
             is_creator(tree, share) || !exists(session, part).await?,
-            "it has an older snapshot {part}; choose another name, or delete that one with --share"
+            "it has an older snapshot {part}; {OLDER_PART_REMEDY}"
         );
         // An interrupted command, or a deletion by an older client, leaves its part behind.
         remove(session, part).await?;
@@ -40,7 +42,7 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
             Some(mark) => add(session, part, mark).await?,
             None => reporter.notice(format!("warning: omitting the share {path}, which has no version of that time")),
         }
-        anyhow::Ok(())
+        error::ok(())
     };
     let parts = each_part(tree, name, create_part).await;
     if let Err(error) = add(session, name, mark).await {
@@ -57,8 +59,9 @@ pub async fn create(tree: &Tree, name: &str, at: Option<&Moment>, reporter: &dyn
 pub async fn delete(tree: &Tree, name: &str) -> Result<()> {
     let parts = remove_parts(tree, name).await;
     let existed = remove(&tree.session, name).await?;
-    let had_parts =
-        parts.with_context(|| format!("some shares still have snapshot {name:?} (delete it there with --share)"))?;
+    let had_parts = parts.with_context(|| {
+        format!("some shares still have snapshot {name:?} (run `kfs snapshot delete --share PATH` there)")
+    })?;
     ensure!(existed || had_parts, "there is no snapshot {name:?}; see `kfs snapshot list`");
     Ok(())
 }
@@ -122,11 +125,11 @@ async fn refuse_older_parts(tree: &Tree, name: &str) -> Result<()> {
     }
     let find = async |share: &ShareInfo, session: &Session, part: &str| {
         let is_taken = !is_creator(tree, share) && exists(session, part).await?;
-        anyhow::Ok(is_taken.then(|| format!("{} has an older snapshot {part}", path_of(share))))
+        error::ok(is_taken.then(|| format!("{} has an older snapshot {part}", path_of(share))))
     };
     // The creation reports the shares that fail.
     match each_part(tree, name, find).await.unwrap_or_default().into_iter().flatten().next() {
-        Some(taken) => bail!("{taken}; choose another name, or delete that one with --share"),
+        Some(taken) => bail!("{taken}; {OLDER_PART_REMEDY}"),
         None => Ok(()),
     }
 }

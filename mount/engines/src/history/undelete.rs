@@ -12,10 +12,10 @@ pub use refill::refill;
 use super::deleted::Directory;
 use super::restore::Source;
 use super::{emptying, versions};
+use crate::error::{self, Error, Result, bail, ensure};
 use crate::remote::place::may_link_to_share;
-use crate::remote::{Advised, Fetch, RemoteError, Tree, is_connection_failure, names, path_of};
+use crate::remote::{Fetch, RemoteError, Tree, names, path_of};
 use crate::report::{Reporter, Work};
-use anyhow::{Result, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::{quoted, shown};
 use proto::message::{Attr, FileKind, Version};
@@ -60,7 +60,7 @@ async fn refuse_below_deleted_folder(tree: &Tree, path: &OsStr) -> Result<()> {
 
 /// The state of a path before it was deleted or emptied. `None` for an existing directory that is to be refilled.
 pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool, reporter: &dyn Reporter) -> Result<Option<Source>> {
-    let find = async { anyhow::Ok(tree.find(path).await?) };
+    let find = async { error::ok(tree.find(path).await?) };
     let (current, deleted) = tokio::try_join!(find, last_version(tree, path))?;
     let progress = reporter.progress(Work::Entries("searching"));
     let advice = match (current, deleted) {
@@ -91,10 +91,9 @@ async fn last_version(tree: &Tree, path: &OsStr) -> Result<Option<Version>> {
 }
 
 /// Puts the advice after the cause, because a retry fails again until the user has removed that.
-pub(super) fn unfinished(error: anyhow::Error, path: &OsStr) -> anyhow::Error {
+pub(super) fn unfinished(error: Error, path: &OsStr) -> Error {
     let advice = format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path));
-    // `Advised` would hide an outage from the command's other paths.
-    if is_connection_failure(&error) { error.context(advice) } else { Advised::wrap(error, advice) }
+    error.with_advice(advice)
 }
 
 /// The state to undelete. For a directory, that is the state before the removals that emptied it.

@@ -3,6 +3,7 @@
 use super::identity::{Relatives, last_path};
 use super::renames::{former_path, retain_related};
 use super::when::local_time;
+use crate::error::{Error, message};
 use crate::remote::{RemoteError, Tree};
 use futures_util::future::{join, try_join_all};
 use kfs_base::escape::shown;
@@ -146,14 +147,10 @@ pub async fn of_path(tree: &Tree, path: &OsStr) -> Result<Vec<Version>, RemoteEr
 }
 
 /// The error for a path without versions.
-pub async fn not_in_history(tree: &Tree, path: &OsStr) -> anyhow::Error {
+pub async fn not_in_history(tree: &Tree, path: &OsStr) -> Error {
     match tree.session.manage(HistoryRequest::Usage).await {
         Ok(usage) => {
-            anyhow::anyhow!(
-                "{}: no such file or directory in the history since {}",
-                shown(path),
-                local_time(usage.oldest)
-            )
+            message!("{}: no such file or directory in the history since {}", shown(path), local_time(usage.oldest))
         }
         Err(error) => error.into(),
     }

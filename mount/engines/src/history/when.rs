@@ -2,6 +2,7 @@
 
 mod phrase;
 
+use crate::error::{Error, Kind, Result};
 use crate::remote::session::{Session, SessionError};
 use jiff::civil::{self, Date, DateTime};
 use jiff::tz::TimeZone;
@@ -72,7 +73,7 @@ impl Moment {
         Ok(None)
     }
 
-    pub async fn resolve(&self, session: &Session) -> anyhow::Result<Mark> {
+    pub async fn resolve(&self, session: &Session) -> Result<Mark> {
         if let Some(mark) = self.find(session).await? {
             return Ok(mark);
         }
@@ -91,11 +92,9 @@ impl Moment {
             Err(invalid) => invalid.to_string(),
         };
         let oldest = session.manage(HistoryRequest::Usage).await?.oldest;
-        anyhow::bail!(
-            "cannot use {:?}: {reason}. History is available from {} until now",
-            self.text,
-            local_time(oldest)
-        )
+        let text =
+            format!("cannot use {:?}: {reason}. History is available from {} until now", self.text, local_time(oldest));
+        Err(Error::new(Kind::Expired, text))
     }
 
     /// Lets a snapshot name also select `OWNER@NAME`, for use in a share of `owner`.

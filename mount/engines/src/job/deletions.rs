@@ -5,8 +5,8 @@
 
 use super::plan::{self, Action, Kept};
 use super::{Node, Step};
+use crate::error::Result;
 use crate::remote::{RemoteError, pipeline};
-use anyhow::Result;
 use std::collections::HashSet;
 use std::path::Path;
 

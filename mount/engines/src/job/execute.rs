@@ -11,10 +11,10 @@ use super::moved::MovedDirs;
 use super::plan::{self, Action, Attributes, Extras, Kept, Loss, Obstacle};
 use super::survey::{Pair, Survey};
 use super::{Carrier, Check, Copied, Effect, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, quota};
+use crate::error::{Context, Error, Hint, Result, bail, ensure, message};
 use crate::remote::session::SessionError;
-use crate::remote::{Advised, REQUESTS_IN_FLIGHT, RemoteError, Tree, VISITS_IN_FLIGHT};
+use crate::remote::{REQUESTS_IN_FLIGHT, RemoteError, Tree, VISITS_IN_FLIGHT};
 use crate::report::Work;
-use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -176,19 +176,21 @@ impl<'a> Run<'a> {
         match settings.max_delete {
             Some(max) if files > max => {
                 let plural = if files == 1 { "" } else { "s" };
-                let excess = format!("--delete would remove {files} file{plural}, and --max-delete allows {max}");
-                ensure!(settings.dry_run, "nothing was deleted: {excess}; --dry-run lists them");
+                let excess = format!("the mirror would remove {files} file{plural}, and the limit allows {max}");
+                ensure!(
+                    settings.dry_run,
+                    message!("nothing was deleted: {excess}").with_hint(Hint::RaiseDeletionLimit)
+                );
                 reporter.notice(format!("a real run would delete nothing: {excess}"));
                 Ok(())
             }
             None if needs_consent => {
-                let effect = format!("--delete removes {files} of the target's {total} files");
+                let effect = format!("the mirror removes {files} of the target's {total} files");
                 if settings.dry_run {
                     reporter.notice(format!("a real run needs consent: {effect}"));
                     return Ok(());
                 }
-                let remedy = "check the source with --dry-run, then add --yes or --max-delete N";
-                reporter.confirm(effect, remedy).await.context(refused)
+                reporter.confirm(effect, Hint::ConsentToDeletions).await.context(refused)
             }
             _ => Ok(()),
         }
@@ -200,12 +202,12 @@ impl<'a> Run<'a> {
         if let others @ 1.. = steps.len().saturating_sub(MAX_NAMED_FILES) {
             names += &format!(" and {others} more");
         }
-        let effect = format!("-u would replace files that are newer than their sources: {names}");
+        let effect = format!("the update would replace files that are newer than their sources: {names}");
         if self.job.settings.dry_run {
             self.job.reporter.notice(format!("a real run needs consent: {effect}"));
             return true;
         }
-        let answer = self.job.reporter.confirm(effect, "add --keep-newer to skip them, or --yes to replace them").await;
+        let answer = self.job.reporter.confirm(effect, Hint::ConsentToOlderFiles).await;
         answer.map_err(|error| self.job.failures.add(error.context("the newer files were kept"))).is_ok()
     }
 
@@ -454,9 +456,9 @@ impl<S: Selection, C: Carrier> Writes<'_, S, C> {
 fn refusal(step: &Step, obstacle: Obstacle) -> Error {
     let path = shown(&step.path);
     let refusal = match obstacle {
-        Obstacle::IsSpecial => return anyhow!("{path} is not a file; refusing to overwrite it"),
+        Obstacle::IsSpecial => return message!("{path} is not a file; refusing to overwrite it"),
         Obstacle::ShareLink => {
-            return anyhow!(
+            return message!(
                 "{path} is a directory on one side and a link to a share on the other; exclude it, and name the share \
                  in a command of its own"
             );
@@ -466,5 +468,5 @@ fn refusal(step: &Step, obstacle: Obstacle) -> Error {
         Obstacle::NotDirectory => Refusal::NotDirectory,
     };
     let advice = format!("move it away to copy {} there", shown(&step.input().path));
-    Advised::wrap(RemoteError::Refused { path, refusal }, advice)
+    Error::from(RemoteError::Refused { path, refusal }).with_advice(advice)
 }

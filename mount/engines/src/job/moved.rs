@@ -3,8 +3,8 @@
 //! The server refuses each change in them. The job names each directory once, and sends nothing more for it.
 
 use super::{Place, Step};
+use crate::error::{Kind, Result};
 use crate::remote::{Fetch, RemoteError, Tree};
-use anyhow::Result;
 use kfs_base::escape::shown;
 use proto::Ino;
 use std::cell::RefCell;
@@ -21,7 +21,7 @@ impl MovedDirs {
             return Ok(None);
         }
         match work.await {
-            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Moved { .. })) => {}
+            Err(error) if error.kind() == Kind::Moved => {}
             result => return result.map(Some),
         }
         let dir = Box::pin(find_moved(step)).await?;

@@ -1,11 +1,11 @@
 //! Lists and changes single entries, on the local disk or in the remote tree.
 
 use super::plan::{Attributes, Facts, Kind};
+use crate::error::{self, Context, Error, Result, bail, ensure};
 use crate::remote::listings::{Listings, list};
 use crate::remote::place::{is_link_target, lookup, may_link_to_share};
-use crate::remote::{Child, Entry, RemoteError, Tree, is_connection_failure, names};
-use crate::report::{Reporter, Vanished};
-use anyhow::{Context, Error, Result, bail, ensure};
+use crate::remote::{Child, Entry, RemoteError, Tree, names};
+use crate::report::{Reporter, vanished};
 use kfs_base::escape::shown;
 use proto::message::{Attr, AttrChange, Delete, Expected, Extension, FileKind, Guard, Op, Refusal, Relocate, Upload};
 use proto::{Ino, Name, Time};
@@ -189,7 +189,7 @@ impl Source {
     /// The source that a save has put in this one's place, if that explains `error`. A local source is opened by its path.
     pub(super) async fn successor(&self, error: &Error) -> Result<Option<Source>> {
         let Some(entry) = self.node.entry() else { return Ok(None) };
-        if !matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) {
+        if error.kind() != error::Kind::NotFound {
             return Ok(None);
         }
         Ok(entry.successor().await?.map(|entry| Source { node: entry.into(), ..self.clone() }))
@@ -199,14 +199,14 @@ impl Source {
     pub async fn unless_vanished<T>(&self, result: Result<T>) -> Result<T> {
         let Err(error) = result else { return result };
         let is_gone = match self.node.entry() {
-            _ if self.is_named || is_connection_failure(&error) => false,
+            _ if self.is_named || error.kind().is_connection_failure() => false,
             None => self.path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound),
             Some(Entry { tree, path, .. }) => !tree.is_past() && matches!(Box::pin(tree.find(path)).await, Ok(None)),
         };
         if !is_gone {
             return Err(error);
         }
-        Err(error.context(Vanished { path: self.path.clone(), is_dir: self.node.facts().is_dir() }))
+        Err(vanished(error, &self.path, self.node.facts().is_dir()))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Waits for the quota that one file of a restore needs.
 
 use super::{Place, Step};
+use crate::error::{Error, Kind, Result};
+use crate::remote::RemoteError;
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{Advised, RemoteError};
-use anyhow::{Error, Result};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use proto::message::{Op, Outcome, Refusal, Resource, SessionOp};
@@ -38,7 +38,8 @@ impl Wait {
             BinaryBytes(bytes),
             if has_xattrs { ", and more for its extended attributes" } else { "" }
         );
-        Err(Advised::wrap(RemoteError::Refused { path: shown(&step.path), refusal: Refusal::QuotaExceeded }, advice))
+        let refusal = RemoteError::Refused { path: shown(&step.path), refusal: Refusal::QuotaExceeded };
+        Err(Error::from(refusal).with_advice(advice))
     }
 
     /// Asking for a reservation makes mounts return their unused ones.
@@ -63,5 +64,5 @@ impl Wait {
 }
 
 pub fn is_exceeded(error: &Error) -> bool {
-    matches!(error.downcast_ref(), Some(RemoteError::Refused { refusal: Refusal::QuotaExceeded, .. }))
+    error.kind() == Kind::Refused(Refusal::QuotaExceeded)
 }

@@ -5,9 +5,9 @@
 
 use super::plan::{Extras, Policy};
 use super::{Check, Extra, Fate, Job, Node, Place, Selection, Settings, Source, Step, Top};
+use crate::error::Result;
 use crate::remote::{RemoteError, Tree, names, refuse_dot};
 use crate::report::{Failures, Reporter, Silent};
-use anyhow::Result;
 use kfs_base::escape::shown;
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};

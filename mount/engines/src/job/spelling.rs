@@ -4,8 +4,8 @@
 //! numbers cannot always say which entry that is, because FUSE drivers give each spelling its own.
 
 use super::{Node, Top};
+use crate::error::{Error, message};
 use crate::report::Failures;
-use anyhow::{Error, anyhow};
 use kfs_base::escape::shown;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
@@ -91,7 +91,11 @@ pub fn ensure_spelled(path: &Path) -> Result<(), Error> {
 }
 
 pub fn clash(skipped: &Path, kept: &OsStr) -> Error {
-    anyhow!("skipped {}: its filesystem cannot tell that name from {}; rename one of them", shown(skipped), shown(kept))
+    message!(
+        "skipped {}: its filesystem cannot tell that name from {}; rename one of them",
+        shown(skipped),
+        shown(kept)
+    )
 }
 
 /// Equal for the names that common filesystems take for one. Those of Windows also drop final dots and spaces.

@@ -3,9 +3,9 @@
 use super::node::Listing;
 use super::plan::{Action, Facts, Obstacle};
 use super::{Dir, Ends, Extra, Fate, Job, MAX_ATTEMPTS, Node, Place, Selection, Source, Step, Top, spelling};
+use crate::error::{self, Context, Result, message};
 use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, walk};
 use crate::report::Work;
-use anyhow::{Context, Result, anyhow};
 use futures_util::future::{OptionFuture, try_join_all};
 use futures_util::{StreamExt, stream};
 use indicatif::ProgressBar;
@@ -145,7 +145,7 @@ impl<'a, S: Selection> Survey<'a, S> {
         match self.examine(pair).await {
             Ok((step, children)) => return Ok(Visited { output: Some(step), children }),
             // Another client has deleted it first.
-            Err(error) if is_extra && matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) => {
+            Err(error) if is_extra && error.kind() == error::Kind::NotFound => {
                 return Ok(Visited::leaf(None));
             }
             Err(error) => self.job.failures.check::<()>(Err(error))?,
@@ -239,7 +239,7 @@ impl<'a, S: Selection> Survey<'a, S> {
             let merges = earlier.node.facts().is_dir() && last.node.facts().is_dir();
             if !merges && earlier.path != last.path {
                 let [earlier, last] = [earlier, &last].map(|source| shown(&source.path));
-                let clash = anyhow!("skipped {earlier}: it and {last} have the same target; copy them separately");
+                let clash = message!("skipped {earlier}: it and {last} have the same target; copy them separately");
                 self.job.failures.add(clash);
             }
             merges && earlier.path != last.path

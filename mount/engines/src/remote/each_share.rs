@@ -2,7 +2,7 @@
 
 use super::Tree;
 use super::place::path_of;
-use anyhow::{Result, ensure};
+use crate::error::{Result, ensure};
 use futures_util::{StreamExt, stream};
 use proto::Ino;
 use proto::message::ShareInfo;

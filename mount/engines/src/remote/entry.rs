@@ -3,7 +3,7 @@
 use super::listings::{Listings, list};
 use super::tree::{Descent, Fetch};
 use super::{Destination, RemoteError, Tree, VISITS_IN_FLIGHT, Visited, child, gather, is_moved, names, path_of};
-use anyhow::ensure;
+use crate::error::{self, Result, ensure};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -140,12 +140,12 @@ impl From<Entry> for Child {
 
 impl Entry {
     /// A directory's entries, in no order.
-    pub async fn children(&self) -> anyhow::Result<Vec<(Name, Child)>> {
+    pub async fn children(&self) -> Result<Vec<(Name, Child)>> {
         self.children_from(None).await
     }
 
     /// [`Entry::children`] that may use the listing of an earlier run.
-    pub async fn children_from(&self, listings: Option<&Listings>) -> anyhow::Result<Vec<(Name, Child)>> {
+    pub async fn children_from(&self, listings: Option<&Listings>) -> Result<Vec<(Name, Child)>> {
         if self.is_virtual() {
             return Ok(self.virtual_children().await?);
         }
@@ -155,12 +155,12 @@ impl Entry {
     }
 
     /// The folders at and below this entry, with their shares. This lists all its directories.
-    pub async fn folders(self) -> anyhow::Result<BTreeMap<PathBuf, NamespaceId>> {
+    pub async fn folders(self) -> Result<BTreeMap<PathBuf, NamespaceId>> {
         let visit = |Child { listed, folder }: Child| async move {
             let may_hold_folders = listed.is_dir() && !listed.attr.ino.namespace().is_share();
             let children = if may_hold_folders { listed.children().await? } else { Vec::new() };
             let children = children.into_iter().map(|(_, child)| child).filter(Child::is_dir).collect();
-            anyhow::Ok(Visited { output: folder.map(|share| (PathBuf::from(listed.path), share)), children })
+            error::ok(Visited { output: folder.map(|share| (PathBuf::from(listed.path), share)), children })
         };
         let folder = self.tree.folder_of(&self.path, &self.attr).await?;
         Ok(gather(vec![Child { listed: self, folder }], &ProgressBar::hidden(), visit).await?.into_iter().collect())
@@ -193,7 +193,7 @@ impl Entry {
     /// The entry that a symlink leads to, with its real path.
     ///
     /// A link in a share must stay in it, or a member could make another user copy private files.
-    pub async fn follow(self) -> anyhow::Result<Entry> {
+    pub async fn follow(self) -> Result<Entry> {
         if self.attr.kind != FileKind::Symlink {
             return Ok(self);
         }

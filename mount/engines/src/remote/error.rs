@@ -1,6 +1,7 @@
 //! Errors that name a remote path.
 
 use super::session::SessionError;
+use crate::error::{Cause, Error, Hint, Kind};
 use kfs_base::escape::printable;
 use kfs_client::ConnectError;
 use proto::message::Refusal;
@@ -18,7 +19,7 @@ pub enum RemoteError {
     NotPermitted { path: String },
     #[error("{path}: {refusal}")]
     Refused { path: String, refusal: Refusal },
-    #[error("{path}: is a directory; -r removes directories and their contents")]
+    #[error("{path}: is a directory")]
     IsDirectory { path: String },
     #[error("{path}: cannot be moved into itself")]
     IntoItself { path: String },
@@ -33,7 +34,7 @@ pub enum RemoteError {
     Expired { path: String },
     #[error("{path}: not inside a share; `kfs shares` lists them")]
     OutsideShares { path: String },
-    #[error("{path}: a shared folder cannot be moved into another share; use `kfs cp -r`")]
+    #[error("{path}: a shared folder cannot be moved into another share; copy it instead")]
     CrossShare { path: String },
     #[error(
         "{path}: a shared folder with members can be emptied, but not removed or replaced; run `kfs unshare` first"
@@ -47,17 +48,29 @@ pub enum RemoteError {
     Connect(#[from] ConnectError),
 }
 
-/// An error with a remedy. Callers that classify errors look at the inner one.
-#[derive(Debug, thiserror::Error)]
-#[error("{error:#}; {advice}")]
-pub struct Advised {
-    pub error: anyhow::Error,
-    advice: String,
-}
-
-impl Advised {
-    pub fn wrap(error: impl Into<anyhow::Error>, advice: impl Into<String>) -> anyhow::Error {
-        Advised { error: error.into(), advice: advice.into() }.into()
+impl From<RemoteError> for Error {
+    fn from(error: RemoteError) -> Error {
+        let (kind, path) = match &error {
+            RemoteError::NotFound { path } => (Kind::NotFound, path),
+            RemoteError::NoDirectory { path } => (Kind::NoDirectory, path),
+            RemoteError::NotPermitted { path } => (Kind::Refused(Refusal::NotPermitted), path),
+            RemoteError::Refused { path, refusal } => (Kind::Refused(*refusal), path),
+            RemoteError::IsDirectory { path } => (Kind::Refused(Refusal::IsDirectory), path),
+            RemoteError::IntoItself { path } | RemoteError::BadName { path, .. } => (Kind::InvalidInput, path),
+            RemoteError::Failed { path, why } => (why.kind(), path),
+            RemoteError::LockedShare { path, why } => (Kind::Login(why.cause()), path),
+            RemoteError::Expired { path } => (Kind::Expired, path),
+            RemoteError::OutsideShares { path } => (Kind::OutsideShares, path),
+            RemoteError::CrossShare { path } => (Kind::CrossesShares, path),
+            RemoteError::HasMembers { path } => (Kind::HasMembers, path),
+            RemoteError::Moved { path } => (Kind::Moved, path),
+            RemoteError::Changed { path } => (Kind::Changed, path),
+            RemoteError::Connect(cause) => return Error::with_source(Kind::Login(Cause::of_connect(cause)), error),
+        };
+        let path = path.clone();
+        let needs_recursion = matches!(error, RemoteError::IsDirectory { .. });
+        let converted = Error::with_source(kind, error).with_path(path);
+        if needs_recursion { converted.with_hint(Hint::RemoveRecursively) } else { converted }
     }
 }
 

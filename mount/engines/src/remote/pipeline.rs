@@ -1,7 +1,6 @@
 //! Runs many requests at once, so that a round trip is not paid per file.
 
-use super::RemoteError;
-use super::session::{Cause, SessionError};
+use crate::error::Result;
 use futures_util::{StreamExt, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -24,24 +23,15 @@ pub fn files_in_flight() -> usize {
 /// Runs up to [`files_in_flight`] jobs at once. Returns their results in no order, or the first error.
 ///
 /// Only a failed connection stops the other jobs, each of which would wait for its own timeout.
-pub async fn pipeline<T>(jobs: impl IntoIterator<Item: Future<Output = anyhow::Result<T>>>) -> anyhow::Result<Vec<T>> {
+pub async fn pipeline<T>(jobs: impl IntoIterator<Item: Future<Output = Result<T>>>) -> Result<Vec<T>> {
     let mut running = stream::iter(jobs).buffer_unordered(files_in_flight());
     let (mut results, mut failure) = (Vec::new(), None);
     while let Some(result) = running.next().await {
         match result {
             Ok(result) => results.push(result),
-            Err(error) if is_connection_failure(&error) => return Err(error),
+            Err(error) if error.kind().is_connection_failure() => return Err(error),
             Err(error) => failure = failure.or(Some(error)),
         }
     }
     failure.map_or(Ok(results), Err)
-}
-
-/// Whether requests for other paths would fail too. Damaged content concerns only its file.
-pub fn is_connection_failure(error: &anyhow::Error) -> bool {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(RemoteError::Failed { why: SessionError::Failed(failure), .. }), _)
-        | (_, Some(SessionError::Failed(failure))) => !matches!(failure.cause, Cause::Unreadable),
-        _ => false,
-    }
 }

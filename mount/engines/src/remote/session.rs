@@ -9,6 +9,7 @@ pub use failure::{Cause, Failure};
 pub(crate) use rechunk::referenced_prefix;
 pub use relocation::SmallFile;
 
+use crate::error::{Error, Kind};
 use bytes::Bytes;
 use kfs_client::content::{ChunkCache, ChunkReader, Extent, ExtentReader, Fetch, ReadError, ReadExtent};
 use kfs_client::reply::ReplyType;
@@ -46,12 +47,32 @@ impl SessionError {
         SessionError::Failed(Failure { message: format!("{error:#}"), cause })
     }
 
+    pub fn kind(&self) -> Kind {
+        match self {
+            SessionError::Refused(refusal) => Kind::Refused(*refusal),
+            SessionError::Failed(failure) => Kind::Call(failure.cause),
+        }
+    }
+
+    pub fn cause(&self) -> Cause {
+        match self {
+            SessionError::Refused(refusal) => Cause::Refused(*refusal),
+            SessionError::Failed(failure) => failure.cause,
+        }
+    }
+
     fn unreadable(error: impl std::fmt::Display) -> SessionError {
         SessionError::caused(Cause::Unreadable, error)
     }
 
     pub fn wrong_reply() -> SessionError {
         SessionError::failed(CallError::WrongAnswer { op: "the request" })
+    }
+}
+
+impl From<SessionError> for Error {
+    fn from(error: SessionError) -> Error {
+        Error::with_source(error.kind(), error)
     }
 }
 

@@ -5,13 +5,13 @@
 
 use super::inventory::{Inventory, Item};
 use super::space;
+use crate::error::{Context, Result};
 use crate::job::plan::{Attributes, Existing, Facts, Policy};
 use crate::job::{Carrier, Copied, Extra, Fate, Job, Node, Place, Selection, Source, Step, Top};
 use crate::remote::place::source_tag;
 use crate::remote::session::{SessionError, SmallFile};
 use crate::remote::{Entry, Tree};
 use crate::report::{Failures, Reporter, Silent};
-use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
 use proto::message::{Assumptions, Attr, CopyPass, Extension, FileKind, Mark, NewInode, Op, Relocate, Upload};

@@ -1,9 +1,9 @@
 //! Finds and chooses the folder of a share.
 
+use crate::error::{Context, Result, bail, ensure};
 use crate::history::renames::path_of;
 use crate::remote::place::{is_own, link_target};
 use crate::remote::{RemoteError, Tree};
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Delete, FileKind, Op, SessionOp, ShareInfo};
 use std::ffi::{OsStr, OsString};

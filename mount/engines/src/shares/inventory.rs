@@ -1,10 +1,10 @@
 //! A whole remote directory tree, as the plan of a job that would empty it.
 
+use crate::error::{Result, bail};
 use crate::job::plan::{Extras, Policy};
 use crate::job::{Check, Extra, Fate, Job, Node, Removal, Step, Top};
 use crate::remote::{Entry, Tree};
 use crate::report::{Failures, Reporter, Silent};
-use anyhow::{Result, bail};
 use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Attr, PerResource, Relocate};

@@ -2,14 +2,13 @@
 
 use super::pins::Pin;
 use super::{folder, relocate};
+use crate::error::{Context, Hint, Result, bail, ensure, message};
 use crate::history::snapshots;
 use crate::remote::git_marker::{self, GIT_MARKER};
 use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, names};
 use crate::report::Reporter;
-use anyhow::{Context, Result, bail, ensure};
-use kfs_base::consent::ADD_YES;
 use kfs_base::escape::{quoted, shown};
 use proto::Name;
 use proto::keys::ShareSecret;
@@ -50,7 +49,7 @@ pub async fn grant(
     let is_vacant = |share: &ShareInfo| share.folder.link().is_none() && share.transferred_to.is_none();
     let (share, original) = match existing {
         Some(share) if name.as_ref().is_some_and(|name| *name != share.name) => {
-            bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
+            bail!(message!("{} is already shared as {}", shown(path), path_of(&share)).with_hint(Hint::KeepShareName))
         }
         Some(share) => {
             if is_vacant(&share) {
@@ -65,16 +64,15 @@ pub async fn grant(
                 // Other members would get files that the command does not give them.
                 ensure!(
                     share.members.iter().all(|member| keys.contains(&member.user)),
-                    "the share {} has other members; to give all of them the files of {}, run `kfs share --adopt {}`; \
-                     for a separate share, choose a name with --name",
+                    message!("the share {} has other members; to give all of them the files of {}, run `kfs share --adopt {}`",
                     path_of(share),
                     shown(path),
-                    quoted(path)
+                    quoted(path)).with_hint(Hint::SeparateShare)
                 );
                 let old = home.in_share(share.namespace, 0).await?;
                 if !old.entries(old.root).await?.is_empty() {
                     let effect = format!("this replaces the files of the existing share {}", path_of(share));
-                    reporter.confirm(effect, "choose another name with --name, or add --yes").await?;
+                    reporter.confirm(effect, Hint::ConsentToReplaceShare).await?;
                 }
                 relocate::adopt(home, path, share, reporter).await?;
                 (share.clone(), None)
@@ -151,8 +149,9 @@ pub async fn adopt(home: &Tree, path: &OsStr, name: Option<&Name>, reporter: &dy
         relocate::finish_adoption(home, path, &share, reporter).await?;
         return Ok(share);
     }
-    let share = named_share(&shares, path, name)?.with_context(|| {
-        format!("you have no share with the name of {}; choose one from `kfs shares` with --name", shown(path))
+    let share = named_share(&shares, path, name)?.ok_or_else(|| {
+        message!("you have no share with the name of {}, as `kfs shares` shows", shown(path))
+            .with_hint(Hint::ChooseShareName)
     })?;
     relocate::adopt(home, path, share, reporter).await?;
     Ok(share.clone())
@@ -185,7 +184,7 @@ pub async fn transfer(
         Ok(Place::Share { share, depth }) if depth == names.len() => *share,
         _ => existing_share(home, path).await?,
     };
-    ensure!(share.is_committed, "{} is unfinished; run `kfs share` without --transfer first", path_of(&share));
+    ensure!(share.is_committed, "{} is unfinished; finish it with `kfs share` before the transfer", path_of(&share));
     // Finish an interrupted `kfs share` now, while this user is still the owner.
     relocate::remove_original(home, &share, reporter).await?;
     pins.iter().try_for_each(Pin::save)?;
@@ -219,7 +218,7 @@ pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
 
 async fn checked_keys(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(Vec<UserKey>, Vec<Pin>)> {
     let (Grant { members, fingerprint, state_dir, .. }, session) = (grant, &home.session);
-    ensure!(fingerprint.is_none() || members.len() == 1, "--fingerprint is the key of one user; add that user alone");
+    ensure!(fingerprint.is_none() || members.len() == 1, "a fingerprint is the key of one user; add that user alone");
     let owner = session.own_key();
     let (mut keys, mut pins) = (Vec::new(), Vec::new());
     for member in members {
@@ -312,7 +311,7 @@ pub async fn delete_share(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
         let parts = parts.with_context(|| format!("{shared} has snapshots; delete them first"))?;
         if !parts.is_empty() {
             let effect = format!("your snapshots lose the files of {shared}: {}", shown(parts.join(", ")));
-            reporter.confirm(effect, ADD_YES).await.context("nothing was deleted")?;
+            reporter.confirm(effect, Hint::Consent { alternative: None }).await.context("nothing was deleted")?;
         }
         relocate::remove_original(home, &share, reporter).await?;
         for part in &parts {

@@ -1,6 +1,6 @@
 //! Remembers other users' public keys on this machine, so that a server cannot replace one unnoticed.
 
-use anyhow::{Result, anyhow, bail, ensure};
+use crate::error::{Error, Hint, Result, bail, ensure, message};
 use kfs_client::{KnownKeys, Subject};
 use proto::message::{Role, ShareInfo, UserKey};
 use std::path::Path;
@@ -25,16 +25,18 @@ impl Pin {
         if let Some(confirmed) = confirmed {
             ensure!(
                 confirmed.trim().eq_ignore_ascii_case(&offered),
-                "the server's key for {user} does not match --fingerprint; check it with {user}, then tell your administrator"
+                "the server's key for {user} does not match the given fingerprint; check it with {user}, then tell your administrator"
             );
             return Ok(pin);
         }
         let members = shares.iter().filter(|share| share.role == Some(Role::Owner)).flat_map(|share| &share.members);
-        let remedy = format!("ask {user} for the output of `kfs shares --fingerprint` and pass it with --fingerprint");
-        let known = match pin.known.read(Subject::User(user)).map_err(|error| anyhow!("{error:#}; {remedy}"))? {
+        let remedy = || Hint::PassFingerprint { user: user.to_string() };
+        let known = match pin.known.read(Subject::User(user)).map_err(|error| Error::from(error).with_hint(remedy()))? {
             // A single changed digit means damage, because another key would differ in nearly all.
             Some(pinned) if pinned.bytes().zip(offered.bytes()).filter(|(old, new)| old != new).count() == 1 => {
-                bail!("the pinned key {:?} is damaged; {remedy}", pin.known.file(Subject::User(user)))
+                bail!(
+                    message!("the pinned key {:?} is damaged", pin.known.file(Subject::User(user))).with_hint(remedy())
+                )
             }
             Some(pinned) => vec![pinned],
             None => {
@@ -42,13 +44,13 @@ impl Pin {
             }
         };
         if !known.is_empty() && !known.contains(&offered) {
-            bail!("the key of {user} has changed, as it does after a password reset; {remedy}");
+            bail!(message!("the key of {user} has changed, as it does after a password reset").with_hint(remedy()));
         }
         Ok(pin)
     }
 
     pub fn save(&self) -> Result<()> {
-        self.known.write(Subject::User(&self.key.name), &self.key.fingerprint())
+        Ok(self.known.write(Subject::User(&self.key.name), &self.key.fingerprint())?)
     }
 }
 
@@ -73,7 +75,7 @@ mod tests {
         damage::for_each(&file, 60, |_| {
             assert!(check(&forged, None).is_err());
             if let Err(error) = check(&bob, None) {
-                assert_explains(&format!("{error:#}"), &file, "--fingerprint");
+                assert_explains(&format!("{error:#}; {:?}", error.hint()), &file, "PassFingerprint");
                 assert!(!error.to_string().contains("has changed"));
             }
             check(&bob, Some(&bob.fingerprint())).unwrap().save().unwrap();

@@ -1,10 +1,10 @@
 //! Keeps a new share from undoing modes: `/Shared` bypasses the folder's parents, and members read every entry.
 
 use super::inventory::Inventory;
+use crate::error::{Context, Hint, Result, bail, ensure};
 use crate::remote::Tree;
 use crate::report::Reporter;
 use crate::transfer::attributes::remote_mode;
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Attr, FileKind, Op, View};
 use std::ffi::OsStr;
@@ -44,7 +44,7 @@ pub async fn confirm_private_entries(top: &Attr, inventory: &Inventory, reporter
         entries().filter(|item| is_private(item.attr)).count(),
         shown(inventory.path.join(first.path))
     );
-    reporter.confirm(effect, "move them out, or add --yes").await.context("nothing was shared")
+    reporter.confirm(effect, Hint::Consent { alternative: Some("move them out") }).await.context("nothing was shared")
 }
 
 /// Restricts the mode and owner of `top`, to keep out the accounts that cannot enter `parent`.

@@ -11,11 +11,11 @@ use super::fill::Fill;
 use super::inventory::{Inventory, Item, nested};
 use super::space::{Disk, HistoryCost};
 use super::{privacy, writers};
+use crate::error::{self, Context, Error, Hint, Kind, Result, bail, ensure, message};
 use crate::remote::place::{is_link_target, lookup, path_of};
 use crate::remote::session::SessionError;
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
 use crate::report::Reporter;
-use anyhow::{Context, Result, bail, ensure};
 use indicatif::BinaryBytes;
 use kfs_base::escape::shown;
 use kfs_client::reply::Statfs;
@@ -65,14 +65,12 @@ pub async fn into_share(
     let unfinished = owned().find(|share| share.origin == dir.ino);
     let name = name.or_else(|| unfinished.map(|share| share.name.clone())).unwrap_or_else(|| entry.clone());
     if let Some(other) = owned().find(|share| share.name == name && share.origin != dir.ino) {
-        bail!("{} is another folder; choose a different name with --name", path_of(other));
+        bail!(message!("{} is another folder", path_of(other)).with_hint(Hint::ChooseShareName));
     }
     if let Some(share) = unfinished.filter(|share| share.name != name) {
-        bail!(
-            "{} is partly copied to {}; omit --name, or run `kfs unshare --delete` on it",
-            shown(path),
-            path_of(share)
-        );
+        let conflict =
+            message!("{} is partly copied to {}, which `kfs unshare --delete` removes", shown(path), path_of(share));
+        bail!(conflict.with_hint(Hint::KeepShareName));
     }
     let mut folder = Folder::read(home, Path::new(path), &dir, mark?, reporter).await?;
     folder.preflight(unfinished.is_some(), reporter).await?;
@@ -96,7 +94,7 @@ pub async fn into_share(
         cause = match refusal(&error) {
             Some(Refusal::Conflict | Refusal::Overtaken) => "keeps changing",
             Some(Refusal::WouldBlock) => "has locked files",
-            None if matches!(error.downcast_ref(), Some(RemoteError::Expired { .. })) => "keeps changing",
+            None if error.kind() == Kind::Expired => "keeps changing",
             Some(Refusal::QuotaExceeded | Refusal::NoSpace) => {
                 cancel(home, &share, reporter).await?;
                 bail!("cannot copy {}: {error}; nothing was shared, so free some space and try again", shown(path));
@@ -169,7 +167,7 @@ impl<'a> Folder<'a> {
         let read_top = async {
             let mut top = tree.entry(path.as_os_str(), Op::View(View::Getattr { ino: dir.ino })).await?;
             privacy::inherit(&tree, path.as_os_str(), &mut top).await?;
-            anyhow::Ok(top)
+            error::ok(top)
         };
         let listing = Inventory::read(&tree, path, dir.clone(), reporter);
         let (top, inventory, usage) = tokio::join!(read_top, listing, home.session.manage(HistoryRequest::Usage));
@@ -245,7 +243,7 @@ impl<'a> Folder<'a> {
         let (home, guarded) = (self.home, self.linked.clone());
         let start = async {
             let pass = begin(home, share.origin, share, guarded.iter().copied().collect(), reporter).await?;
-            anyhow::Ok((pass, home.session.mark_now().await?))
+            error::ok((pass, home.session.mark_now().await?))
         };
         let (started, copy) = tokio::join!(start, Box::pin(home.in_share(share.namespace, 0)));
         let (pass, mark) = started?;
@@ -345,9 +343,9 @@ async fn remove_spare_link(home: &Tree, dir: Ino, share: &ShareInfo) -> Result<(
     Ok(())
 }
 
-fn refusal(error: &anyhow::Error) -> Option<Refusal> {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(SessionError::Refused(refusal)), _) | (_, Some(RemoteError::Refused { refusal, .. })) => Some(*refusal),
+fn refusal(error: &Error) -> Option<Refusal> {
+    match error.kind() {
+        Kind::Refused(refusal) => Some(refusal),
         _ => None,
     }
 }

@@ -1,9 +1,9 @@
 //! Finds the members whom a password reset has locked out of a share, and the command that lets them back in.
 
+use crate::error::Result;
 use crate::remote::place::{SHARED, path_of};
 use crate::remote::session::SessionError;
 use crate::remote::{LISTINGS_IN_FLIGHT, Tree};
-use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::quoted;
 use proto::Name;
@@ -55,8 +55,11 @@ impl Resets {
         let entry = self.entry.as_ref().filter(|_| is_owner).map_or(SHARED.as_bytes(), |entry| entry.as_bytes());
         let mut path = Path::new("/").to_owned();
         path.extend([entry, share.owner.as_str().as_bytes(), share.name.as_bytes()].map(OsStr::from_bytes));
-        let access = if member.role.can_write() { " --rw" } else { "" };
-        let command = format!("kfs share {} {user}{access} --fingerprint", quoted(path.as_os_str()));
+        let path = quoted(path.as_os_str());
+        let command = match member.role.can_write() {
+            true => format!("kfs share {path} {user} --rw --fingerprint"),
+            false => format!("kfs share {path} {user} --fingerprint"),
+        };
         match is_owner {
             true => format!(
                 "{user} cannot open {shown} after a password reset; ask {user} for the output of `kfs shares \

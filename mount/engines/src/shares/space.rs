@@ -3,9 +3,9 @@
 //! The removed original enters history like any deletion, and the copy takes space on the server's disk.
 
 use super::inventory::Inventory;
+use crate::error::{Result, bail, ensure};
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{LISTINGS_IN_FLIGHT, Tree};
-use anyhow::{Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::BinaryBytes;
 use proto::Ino;

@@ -1,9 +1,9 @@
 //! Waits for the files of a folder that programs have open for writing. After a move, their writes would fail.
 
 use super::inventory::Inventory;
+use crate::error::{Result, ensure};
 use crate::remote::session::{Session, SessionError};
 use crate::report::Reporter;
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use proto::Ino;
 use proto::message::{Preflight, PreflightResponse};

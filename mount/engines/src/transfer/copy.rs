@@ -1,10 +1,10 @@
 //! Remote copies. `kfs cp` refuses a copy that would overwrite a source before any file changes, and runs the others.
 
 use super::run::{Direction, Transfer};
+use crate::error::{Result, ensure, message};
 use crate::job::plan::Action;
 use crate::job::{Copied, Node, Place, Step};
 use crate::remote::git_marker::{self, GIT_MARKER};
-use anyhow::{Result, anyhow, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::Ino;
@@ -82,7 +82,7 @@ impl Transfer<'_> {
 
     fn drop_if_changing(&self, tree: &mut [Step], sources: &Sources) {
         let Some(source) = targets(tree).find_map(|target| sources.get(&target)) else { return };
-        self.job.failures.add(anyhow!(
+        self.job.failures.add(message!(
             "cannot copy a source onto or into itself: {} is on both sides; choose another target",
             shown(&**source)
         ));

@@ -3,8 +3,8 @@
 use super::extents::{end_of, extent_id, find_data, read_extent};
 use super::flow::Allowance;
 use super::partial::Partial;
-use crate::remote::{RemoteError, Tree};
-use anyhow::{Result, ensure};
+use crate::error::{Error, Hint, Kind, Result, ensure};
+use crate::remote::Tree;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -27,13 +27,16 @@ pub struct Download<'a> {
     pub progress: &'a ProgressBar,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{0} changed during the download; try again when nothing writes to it, or use --at")]
-pub struct Overwritten(pub(super) String);
+/// The error for a remote file that has changed during this `work`.
+pub(super) fn overwritten(path: &OsStr, work: &str) -> Error {
+    let path = shown(path);
+    let error = Error::new(Kind::Overwritten, format!("{path} changed during the {work}")).with_path(path);
+    error.with_advice("try again when nothing writes to it").with_hint(Hint::ReadFixedVersion)
+}
 
-#[derive(Debug, thiserror::Error)]
-#[error("the contents differ")]
-struct Differs;
+fn differs() -> Error {
+    Error::new(Kind::Differs, "the contents differ")
+}
 
 impl Download<'_> {
     /// Downloads the extents that `partial` lacks. `reuse` sees every extent, and may supply its content.
@@ -78,7 +81,7 @@ impl Download<'_> {
         }
         let uncounted = Download { progress: &ProgressBar::hidden(), ..*self };
         match Box::pin(uncounted.compare(local, |_| ())).await {
-            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Failed { .. })) => Err(error),
+            Err(error) if matches!(error.kind(), Kind::Call(_)) => Err(error),
             // A file that cannot be compared is transferred.
             compared => Ok(compared.unwrap_or_default()),
         }
@@ -90,11 +93,11 @@ impl Download<'_> {
         let client = self.tree.session.client();
         let size = local.metadata()?.len();
         let data = |extent: &StoredExtent, content: &[u8]| {
-            ensure!(read_extent(local, extent).is_some_and(|local| local == content), Differs);
+            ensure!(read_extent(local, extent).is_some_and(|local| local == content), differs());
             Ok(())
         };
         let hole = |hole: Range<u64>| {
-            ensure!(hole.end <= size && find_data(local, hole)?.is_none(), Differs);
+            ensure!(hole.end <= size && find_data(local, hole)?.is_none(), differs());
             Ok(())
         };
         let is_equal = |extent: &StoredExtent| {
@@ -102,7 +105,7 @@ impl Download<'_> {
             Ok(read_extent(local, extent).is_some_and(|plain| client.content().holds(extent, &plain)))
         };
         match self.read_pages(0..u64::MAX, false, is_equal, data, hole).await {
-            Err(error) if error.is::<Differs>() => Ok(None),
+            Err(error) if error.kind() == Kind::Differs => Ok(None),
             attr => Ok(Some(attr?).filter(|attr| attr.size == size)),
         }
     }
@@ -151,7 +154,7 @@ impl Download<'_> {
                 // The file has changed. Accept that if the extents read so far are the same, as after an append.
                 let mut now = blake3::Hasher::new();
                 tree.each_extent(path, ino, wanted.start..end, |it| _ = now.update(&extent_id(it)[..])).await?;
-                ensure!(now.finalize() == earlier.finalize(), Overwritten(shown(path)));
+                ensure!(now.finalize() == earlier.finalize(), overwritten(path, "download"));
             }
             page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
             reader.turn_page(page.payload);

@@ -4,7 +4,7 @@
 //! A pattern is matched name by name against the path below a source. Its start may stand for the source instead, but
 //! no wildcard matches a directory above the source.
 
-use anyhow::{Result, ensure};
+use crate::error::{Error, Result, ensure};
 use globset::{GlobBuilder, GlobSet};
 use kfs_base::escape::shown;
 use std::ffi::{OsStr, OsString};
@@ -68,7 +68,7 @@ impl Root {
 }
 
 impl std::str::FromStr for Pattern {
-    type Err = anyhow::Error;
+    type Err = Error;
 
     fn from_str(text: &str) -> Result<Pattern> {
         ensure!(

@@ -1,6 +1,6 @@
 //! The paths of `--files-from`, which narrow the walk of one source directory.
 
-use anyhow::{Result, ensure};
+use crate::error::{Result, ensure};
 use kfs_base::escape::shown;
 use std::cell::RefCell;
 use std::collections::BTreeSet;

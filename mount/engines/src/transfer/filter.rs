@@ -1,7 +1,7 @@
 //! Selects the files of `put`, `get`, `cp`, `rm` and `compare` by name, size and age.
 
 use super::exclude::{Pattern, Root};
-use anyhow::Result;
+use crate::error::Result;
 use proto::Time;
 use std::cell::LazyCell;
 use std::path::Path;

@@ -3,20 +3,19 @@
 use super::attributes::{inherit, remote_mode};
 use super::copies::CopyState;
 use super::delta::{Extent, Layout, Locator, Signature};
-use super::download::{Download, Overwritten};
+use super::download::Download;
 use super::mirror::Stamp;
 use super::partial::{Partial, remove_expired};
 use super::run::Transfer;
 use super::sources::open_file;
 use super::stream::{Stream, write_entry};
 use super::{ResumeKey, dir_of, is_large, with_path};
+use crate::error::{self, Context, Hint, Result, bail, ensure, message};
 use crate::job::plan::{Attributes, Facts, Kind};
 use crate::job::{Copied, Effect, Node, Place, Settings, Step, ensure_spelled, only_mtime};
 use crate::remote::{Entry, TEMPORARY_PREFIX, Tree};
-use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
-use kfs_base::print::PrintError;
 use proto::message::{Attr, FileKind, StoredExtent};
 use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
@@ -41,8 +40,7 @@ impl Transfer<'_> {
             // An earlier download may have created the link.
             ensure!(
                 !(options.recursive && to.is_symlink()),
-                "{} links to a device or fifo; omit -r to write to it",
-                shown(to)
+                message!("{} links to a device or fifo", shown(to)).with_hint(Hint::WriteIntoSpecialFile)
             );
             if options.no_clobber {
                 settings.skip();
@@ -60,10 +58,11 @@ impl Transfer<'_> {
         for source in self.open(paths).await?.iter().flatten().filter_map(|source| source.node.entry()) {
             match self.job.failures.check(write_entry(source, options.bwlimit, &output).await) {
                 // Only the reader of standard output may stop early without an error.
-                Err(error) if stream != Stream::Descriptor(libc::STDOUT_FILENO) => match error.downcast()? {
-                    PrintError::Closed => bail!("{}: its reader has closed it", unwritable(to)),
-                    PrintError::Failed(error) => return Err(error).context(unwritable(to)),
-                },
+                Err(error) if stream != Stream::Descriptor(libc::STDOUT_FILENO) => bail!(match error.kind() {
+                    error::Kind::Output { is_closed: true } => message!("{}: its reader has closed it", unwritable(to)),
+                    error::Kind::Output { is_closed: false } => error.context(unwritable(to)),
+                    _ => error,
+                }),
                 // Nothing is reported, because the report could end up in the stream.
                 written => written?.iter().for_each(|()| {
                     Settings { on_change: None, ..settings }.report(Effect::Replace, to, false, source.attr.size)
@@ -80,8 +79,8 @@ impl Transfer<'_> {
         let source = step.input().node.entry().expect("a download has a remote source");
         match self.replace(step, source, progress).await {
             // The next attempt keeps the chunks that are still current.
-            Err(error) if error.is::<Overwritten>() => Ok(Copied::Outdated(error)),
-            Err(error) if error.is::<io::Error>() => Err(error.context(unwritable(&step.path))),
+            Err(error) if error.kind() == error::Kind::Overwritten => Ok(Copied::Outdated(error)),
+            Err(error) if error.kind().is_local() => Err(error.context(unwritable(&step.path))),
             copied => copied.map_err(|error| with_path(&source.path, error)),
         }
     }
@@ -136,7 +135,7 @@ impl Transfer<'_> {
         if is_current {
             return Ok(None);
         }
-        Ok(Some(Copied::Outdated(anyhow!("another program keeps changing {}", shown(&step.path)))))
+        Ok(Some(Copied::Outdated(message!("another program keeps changing {}", shown(&step.path)))))
     }
 
     async fn fetch(&self, step: &Step, download: &Download<'_>, attr: &Attr) -> Result<Copied> {
@@ -166,7 +165,7 @@ impl Transfer<'_> {
             self.install(step, &partial.path, Some(&partial.file), &read)
         });
         // Keep nothing for resuming after a success, or after a local error, which may mean a full disk.
-        if is_resumable && result.as_ref().err().is_none_or(|error| error.is::<io::Error>()) {
+        if is_resumable && result.as_ref().err().is_none_or(|error| error.kind().is_local()) {
             partial.remove();
         }
         result

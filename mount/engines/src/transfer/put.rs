@@ -14,15 +14,12 @@ use super::mirror::Stamp;
 use super::run::{Direction, Transfer};
 use super::sources::open_file;
 use super::stream::Stream;
-use super::upload::{
-    Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploaded, Uploader, is_out_of_space,
-};
+use super::upload::{Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploaded, Uploader};
 use super::{ResumeKey, is_large, read_chunk, with_path};
+use crate::error::{self, Context, Error, Result, bail, ensure, message};
 use crate::job::plan::{Existing, Facts, Kind};
 use crate::job::{Copied, Node, Place, Selection, Source, Step};
-use crate::remote::session::SessionError;
 use crate::remote::{Remote, Tree, pipeline};
-use anyhow::{Context, Result, anyhow, bail, ensure};
 use blocks::Blocks;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
@@ -36,21 +33,6 @@ use std::fs::{self, Metadata};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Mutex;
-
-/// The context of an error in a local source.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot read {0}")]
-pub struct UnreadableSource(String);
-
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "{source_path} changed during the upload, so {target} is left as it was; repeat the command when nothing writes to it"
-)]
-struct Rewritten {
-    source_path: String,
-    target: String,
-    is_large: bool,
-}
 
 /// One uploader per namespace. They outlive an interrupted transfer, to remove its temporary files.
 #[derive(Default)]
@@ -130,7 +112,7 @@ impl Transfer<'_> {
     /// A job of small files looks for leftovers only once the quota is in its way.
     pub(super) async fn with_space(&self, step: &Step, send: impl AsyncFn() -> Result<Attr>) -> Result<Attr> {
         match send().await {
-            Err(error) if self.is_small && is_out_of_space(&error) => {
+            Err(error) if self.is_small && error.kind().lacks_space() => {
                 Box::pin(self.remove_leftovers(std::slice::from_ref(step))).await?;
                 Box::pin(send()).await
             }
@@ -146,7 +128,7 @@ impl Transfer<'_> {
             Box::pin(self.send_stream(&uploader, &source.path, stream, &target)).await
         } else if facts.kind == Kind::Symlink {
             let _slot = self.slot().await;
-            let link = fs::read_link(&source.path).with_context(|| unreadable(&source.path))?;
+            let link = fs::read_link(&source.path).map_err(unreadable(&source.path))?;
             let (uploader, target) = self.target(step, &facts)?;
             uploader.symlink(&target, link.as_os_str().as_bytes()).await
         } else {
@@ -154,9 +136,7 @@ impl Transfer<'_> {
         };
         match published {
             // Saving a small file takes only a moment, and sending it again costs little.
-            Err(error) if matches!(error.downcast_ref(), Some(Rewritten { is_large: false, .. })) => {
-                Ok(Copied::Outdated(error))
-            }
+            Err(error) if error.kind() == (error::Kind::Rewritten { is_large: false }) => Ok(Copied::Outdated(error)),
             published => self.published(step, published),
         }
     }
@@ -164,8 +144,8 @@ impl Transfer<'_> {
     async fn send_file(&self, step: &Step, progress: &ProgressBar) -> Result<Attr> {
         let path = &step.input().path;
         let slot = self.slot().await;
-        let file = open_file(path).with_context(|| unreadable(path))?;
-        let meta = file.metadata().with_context(|| unreadable(path))?;
+        let file = open_file(path).map_err(unreadable(path))?;
+        let meta = file.metadata().map_err(unreadable(path))?;
         ensure!(meta.is_file(), "{} is not a file", shown(path));
         // The file may have become private since it was listed.
         let (uploader, target) =
@@ -180,12 +160,14 @@ impl Transfer<'_> {
         }
         let stamp = self.witness(&file, &step.input().node);
         let (allowance, mut blocks) = (self.flow.admit(meta.len()).await, Blocks::new(&file, &meta));
-        let next = async || blocks.read().with_context(|| unreadable(path));
+        let next = async || blocks.read().map_err(unreadable(path));
         let originals = original.map(|(ino, _)| ino);
         let source = Some(LocalSource { file: &file, originals: originals.as_slice() });
         let uploaded = uploader.send(&target, key_of(&target, meta.len()), source, next, &allowance, progress).await?;
-        if !blocks.are_current().await.with_context(|| unreadable(path))? {
-            bail!(Rewritten { source_path: shown(path), target: shown(&step.path), is_large: is_large(meta.len()) });
+        if !blocks.are_current().await.map_err(unreadable(path))? {
+            let text = format!("{} changed during the upload, so {} is left as it was", shown(path), shown(&step.path));
+            let error = Error::new(error::Kind::Rewritten { is_large: is_large(meta.len()) }, text);
+            bail!(error.with_path(shown(path)).with_advice("repeat the command when nothing writes to it"));
         }
         // Thousands of small files wait for their replies at once.
         if matches!(uploaded, Uploaded::Buffered(_)) {
@@ -224,7 +206,7 @@ impl Transfer<'_> {
                 }
             }
         })?;
-        let mut read = async || chunks.recv().await.transpose().with_context(|| unreadable(source));
+        let mut read = async || chunks.recv().await.transpose().map_err(unreadable(source));
         let mut first = read().await?;
         let size = Some(first.as_ref().map_or(0, Vec::len)).filter(|len| *len < CHUNK_BYTES);
         let size = size.map_or(u64::MAX, |len| len as u64);
@@ -268,11 +250,9 @@ impl Transfer<'_> {
             }
             Err(error) => error,
         };
-        match error.downcast_ref() {
-            Some(SessionError::Refused(Refusal::Exists)) if self.options.no_clobber => Ok(Copied::Skipped),
-            Some(SessionError::Refused(Refusal::Exists | Refusal::Conflict)) => {
-                Ok(Copied::Outdated(changed(&step.path)))
-            }
+        match error.kind() {
+            error::Kind::Refused(Refusal::Exists) if self.options.no_clobber => Ok(Copied::Skipped),
+            error::Kind::Refused(Refusal::Exists | Refusal::Conflict) => Ok(Copied::Outdated(changed(&step.path))),
             _ => Err(with_path(step.path.as_os_str(), error)),
         }
     }
@@ -287,8 +267,8 @@ fn expected(target: Option<&Node>) -> Expected {
     Expected::of(target.and_then(Node::entry).map(|entry| &entry.attr))
 }
 
-fn changed(target: &Path) -> anyhow::Error {
-    anyhow!("another client has just changed {}", shown(target))
+fn changed(target: &Path) -> Error {
+    message!("another client has just changed {}", shown(target))
 }
 
 /// Only a large upload can resume. `size` is an estimate.
@@ -300,6 +280,11 @@ fn resume_key(dir: Ino, name: &Name) -> ResumeKey {
     ResumeKey::of(&[&dir.0.to_le_bytes(), name.as_bytes()])
 }
 
-pub(super) fn unreadable(path: &Path) -> UnreadableSource {
-    UnreadableSource(shown(path))
+/// Returns a function that names the local source in an error.
+pub(super) fn unreadable<E: Into<Error>>(path: &Path) -> impl Fn(E) -> Error {
+    move |error| {
+        let error = error.into().context(format!("cannot read {}", shown(path))).with_path(shown(path));
+        let is_missing = error.kind() == error::Kind::Local(std::io::ErrorKind::NotFound);
+        if is_missing { error.with_kind(error::Kind::NoSource) } else { error }
+    }
 }

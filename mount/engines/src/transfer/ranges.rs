@@ -2,13 +2,12 @@
 //!
 //! Chunks never change, so a page of extents stays valid for its version. A page of any other version is refused.
 
-use super::download::Overwritten;
+use super::download::overwritten;
 use super::extents::{ZEROS, end_of};
 use super::flow::Flow;
+use crate::error::{Error, Kind, Result, ensure};
 use crate::remote::session::SessionError;
 use crate::remote::{Entry, ExtentPage, RemoteError};
-use anyhow::{Result, ensure};
-use kfs_base::escape::shown;
 use kfs_base::mutex::lock;
 use kfs_client::OpenInode;
 use kfs_client::content::{ExtentReader, MAX_WINDOW, ReadExtent};
@@ -60,7 +59,7 @@ impl PinnedFile {
                 sink(content)
             };
             if let Err(error) = reader.read_page((extents, &page.payload), |all| allowance.window(all), deliver).await {
-                return Err(self.explain(error.downcast()?).await);
+                return Err(self.explain(error).await);
             }
             fill_hole(offset..wanted.end, &mut sink)?;
             offset = wanted.end;
@@ -78,7 +77,7 @@ impl PinnedFile {
 
     async fn load_same_version(&self, from: u64) -> Result<ExtentPage> {
         let (page, Entry { attr, path, .. }) = (load_page(&self.entry, from).await?, &self.entry);
-        ensure!((page.attr.version, page.attr.size) == (attr.version, attr.size), Overwritten(shown(path)));
+        ensure!((page.attr.version, page.attr.size) == (attr.version, attr.size), overwritten(path, "download"));
         Ok(page)
     }
 
@@ -92,19 +91,20 @@ impl PinnedFile {
     }
 
     /// The server may drop the chunks of an overwritten version, which must not pass for damage.
-    async fn explain(&self, error: SessionError) -> anyhow::Error {
-        let error = RemoteError::call(&self.entry.path)(error).into();
-        if crate::remote::is_connection_failure(&error) {
+    async fn explain(&self, error: Error) -> Error {
+        let is_of_server = matches!(error.kind(), Kind::Refused(_) | Kind::Call(_));
+        let error = super::with_path(&self.entry.path, error);
+        if !is_of_server || error.kind().is_connection_failure() {
             return error;
         }
-        self.load_same_version(0).await.err().filter(|reason| reason.is::<Overwritten>()).unwrap_or(error)
+        self.load_same_version(0).await.err().filter(|reason| reason.kind() == Kind::Overwritten).unwrap_or(error)
     }
 }
 
 async fn load_page(Entry { tree, path, attr }: &Entry, from: u64) -> Result<ExtentPage> {
     match tree.extents(path, attr.ino, from).await {
         // The inode is gone, but another file may have its name.
-        Err(RemoteError::NotFound { .. }) => Err(Overwritten(shown(path)).into()),
+        Err(RemoteError::NotFound { .. }) => Err(overwritten(path, "download")),
         page => Ok(page?),
     }
 }

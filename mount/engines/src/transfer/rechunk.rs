@@ -3,10 +3,10 @@
 //! The files keep their inodes, times and versions.
 
 use super::delta::is_eligible;
-use crate::remote::session::{SessionError, referenced_prefix};
+use crate::error::{self, Error, Kind, Result, bail};
+use crate::remote::session::referenced_prefix;
 use crate::remote::{RemoteError, Tree, Visited, child, gather};
 use crate::report::{Reporter, Work};
-use anyhow::{Result, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_client::part;
 use proto::Ino;
@@ -71,7 +71,7 @@ pub async fn copies_with_hidden_bytes(
     let ends = &ends;
     let check = |(ino, path): (Ino, OsString)| async move {
         let hides = |(chunk, own): (ChunkName, Coverage)| ends.get(&chunk).is_some_and(|end| own.prefix < *end);
-        anyhow::Ok(Vec::from_iter(coverage(tree.clone(), ino).await?.into_iter().any(hides).then_some(path)))
+        error::ok(Vec::from_iter(coverage(tree.clone(), ino).await?.into_iter().any(hides).then_some(path)))
     };
     let files = list_files(tree, tree.root_path(path)?, reporter).await?;
     stream::iter(files).map(check).buffered(FILES_IN_FLIGHT).try_concat().await
@@ -136,7 +136,7 @@ async fn rechunk_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> 
         let rewrite = |extents: Vec<StoredExtent>| async move {
             let _slot = slots.acquire().await?;
             let inline = extents[0].inline.and_then(|(from, len)| part(&page.payload, from, len));
-            anyhow::Ok(Box::pin(tree.session.rechunk(ino, extents, inline)).await?)
+            error::ok(Box::pin(tree.session.rechunk(ino, extents, inline)).await?)
         };
         let mut results = stream::iter(chunks.into_values()).map(rewrite).buffer_unordered(CHUNKS_IN_FLIGHT);
         while let Some(is_rewritten) = results.try_next().await? {
@@ -147,7 +147,6 @@ async fn rechunk_file(tree: &Tree, ino: Ino, slots: &Semaphore) -> Result<bool> 
     Ok(has_rewritten)
 }
 
-fn has_changed(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }))
-        || matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Overtaken | Refusal::Stale)))
+fn has_changed(error: &Error) -> bool {
+    matches!(error.kind(), Kind::NotFound | Kind::Refused(Refusal::Overtaken | Refusal::Stale))
 }

@@ -13,12 +13,12 @@ use super::run::{Direction, Transfer};
 use super::stream::{Stream, followed};
 use super::unnamed::mount_notice;
 use super::{STANDARD, dir_of};
+use crate::error::{self, Context, Error, Hint, Result, bail, ensure, message};
 use crate::job::plan::{Facts, Kind};
 use crate::job::{Extra, Fate, Node, Selection, Source};
 use crate::remote::listings::Listings;
 use crate::remote::{Child, Entry, RESTORE_PREFIX, RemoteError, is_generated, is_moved, is_temporary, pipeline, umask};
-use crate::report::Vanished;
-use anyhow::{Context, Result, bail, ensure};
+use crate::report::vanished;
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use kfs_base::escape::{printable, shown};
@@ -102,27 +102,23 @@ impl Transfer<'_> {
             _ if follows || stream.is_some() => fs::metadata(path),
             _ => fs::symlink_metadata(path),
         };
-        let meta = meta.with_context(|| unreadable(path))?;
+        let meta = meta.map_err(unreadable(path))?;
         let top = Root::local(path, meta.is_dir(), count);
         if self.excludes_named(&top, meta.is_dir())? {
             return Ok(None);
         }
-        ensure!(options.recursive || !meta.is_dir(), "{name} is a directory; -r copies directories");
+        ensure!(options.recursive || !meta.is_dir(), needs_recursion(&name));
         ensure!(options.recursive || meta.is_file() || stream.is_some(), "{name} is not a file");
         let is_symlink = meta.is_symlink();
         let source = self.add_scope(top, meta.into(), stream);
         if is_symlink && source.is_some() {
-            let notice = format!("{name} is a symlink, so only the link is stored; -L uploads what it leads to");
-            self.job.reporter.notice(notice);
+            let notice = format!("{name} is a symlink, so only the link is stored");
+            self.job.reporter.advise(notice, Hint::UploadLinkTarget);
         }
         Ok(source)
     }
 
-    async fn open_remote(
-        &mut self,
-        entry: Result<Entry, impl Into<anyhow::Error>>,
-        count: usize,
-    ) -> Result<Option<Source>> {
+    async fn open_remote(&mut self, entry: Result<Entry, impl Into<Error>>, count: usize) -> Result<Option<Source>> {
         let entry = entry.map_err(Into::into)?;
         let (path, name) = (entry.path.clone(), shown(&entry.path));
         let entry = self.follow(entry).await;
@@ -135,11 +131,11 @@ impl Transfer<'_> {
         match entry.attr.kind {
             _ if self.options.recursive => {}
             FileKind::File => {}
-            FileKind::Dir => bail!("{name} is a directory; -r copies directories"),
-            FileKind::Symlink => bail!(
-                "{name} is a symlink to {}; -L copies its target, and -r the link itself",
-                printable(&entry.tree.readlink(entry.attr.ino).await?)
-            ),
+            FileKind::Dir => bail!(needs_recursion(&name)),
+            FileKind::Symlink => {
+                let target = printable(&entry.tree.readlink(entry.attr.ino).await?);
+                bail!(message!("{name} is a symlink to {target}").with_hint(Hint::CopyLinkOrTarget))
+            }
             _ => bail!("{name} is not a file"),
         }
         Ok(self.add_scope(top, entry.into(), None))
@@ -163,7 +159,7 @@ impl Transfer<'_> {
                 true => outbox::list(&dir.path, meta, self.job.reporter)?,
                 false => fs::read_dir(&dir.path)?,
             };
-            anyhow::Ok(entries.collect::<Result<Vec<_>, _>>()?)
+            error::ok(entries.collect::<Result<Vec<_>, _>>()?)
         };
         let select = |child: DirEntry| {
             let source = self.job.failures.check(self.local_child(dir, meta, &child, target))?;
@@ -172,7 +168,7 @@ impl Transfer<'_> {
             }
             Ok((child.file_name(), source.flatten()))
         };
-        list().with_context(|| unreadable(&dir.path))?.into_iter().map(select).collect()
+        list().map_err(unreadable(&dir.path))?.into_iter().map(select).collect()
     }
 
     fn local_child(
@@ -202,9 +198,9 @@ impl Transfer<'_> {
             // Programs rename files in an outbox at any time.
             Err(error) if error.kind() == ErrorKind::NotFound && moves => return Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
-                return Err(error).context(unreadable(&path)).context(Vanished { path, is_dir });
+                return Err(vanished(unreadable(&path)(error), &path, is_dir));
             }
-            meta => meta.with_context(|| unreadable(&path))?,
+            meta => meta.map_err(unreadable(&path))?,
         };
         if options.one_file_system && meta.is_dir() && meta.dev() != dir_meta.dev() {
             return Ok(None);
@@ -299,7 +295,7 @@ impl Transfer<'_> {
         let _slot = self.slot().await;
         let file = match open_file(local) {
             Err(_) if self.direction == Direction::Get => return Ok(false),
-            file => file.with_context(|| unreadable(local))?,
+            file => file.map_err(unreadable(local))?,
         };
         let stamp = self.witness(&file, listed);
         let (allowance, progress) = (&self.flow.admit(attr.size).await, &ProgressBar::hidden());
@@ -320,7 +316,7 @@ impl Transfer<'_> {
         filter.check(top)?;
         let is_excluded = filter.excludes(top, top.path(), is_dir);
         if is_excluded {
-            self.job.reporter.notice(format!("skipped {}: it matches --exclude", shown(top.path())));
+            self.job.reporter.notice(format!("skipped {}: it is excluded", shown(top.path())));
         }
         Ok(is_excluded)
     }
@@ -342,9 +338,12 @@ impl Transfer<'_> {
     }
 }
 
-fn is_missing(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }))
-        || error.downcast_ref().is_some_and(|error: &std::io::Error| error.kind() == ErrorKind::NotFound)
+fn needs_recursion(name: &str) -> error::Error {
+    message!("{name} is a directory").with_hint(Hint::CopyRecursively)
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error.kind(), error::Kind::NotFound | error::Kind::NoSource | error::Kind::Local(ErrorKind::NotFound))
 }
 
 impl Selection for Transfer<'_> {
@@ -378,10 +377,10 @@ impl Selection for Transfer<'_> {
         }
         // A dry run fails for the same files as a real one.
         if self.options.dry_run && facts.kind == Kind::File {
-            open_file(path).with_context(|| unreadable(path))?;
+            open_file(path).map_err(unreadable(path))?;
         }
         let file = if facts.kind == Kind::Symlink { path } else { &followed(path) };
-        Ok(Facts { mode: local_mode(file, facts.mode).with_context(|| unreadable(path))?, ..facts })
+        Ok(Facts { mode: local_mode(file, facts.mode).map_err(unreadable(path))?, ..facts })
     }
 
     fn fate(&self, Extra { origin, path, node, .. }: Extra<'_>) -> Fate {

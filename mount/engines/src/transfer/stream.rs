@@ -3,8 +3,8 @@
 use super::download::Download;
 use super::flow::{Flow, Rate};
 use super::{STANDARD, dir_of, with_path};
-use crate::remote::{Entry, MAX_LINKS, RemoteError};
-use anyhow::{Error, Result, ensure};
+use crate::error::{Error, Kind, Result, ensure};
+use crate::remote::{Entry, MAX_LINKS};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use kfs_base::print::PrintError;
@@ -112,7 +112,7 @@ pub async fn write_entry(file: &Entry, bwlimit: Rate, output: impl Write) -> Res
 pub async fn write_range(file: &Entry, range: Range<u64>, bwlimit: Rate, mut output: impl Write) -> Result<()> {
     let mut has_begun = false;
     let result = write_version(file, range.clone(), bwlimit, &mut output, &mut has_begun).await;
-    let is_gone = |error: &Error| matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. }));
+    let is_gone = |error: &Error| error.kind() == Kind::NotFound;
     if !has_begun
         && result.as_ref().is_err_and(is_gone)
         && let Some(successor) = file.successor().await?

@@ -1,8 +1,8 @@
 //! The rule for the target of `put`, `get` and `cp`.
 
 use super::Options;
-use crate::remote::{Advised, means_directory, no_directory};
-use anyhow::{Result, ensure};
+use crate::error::{Error, Result, ensure};
+use crate::remote::{means_directory, no_directory};
 use kfs_base::escape::shown;
 use std::ffi::OsStr;
 
@@ -39,11 +39,14 @@ impl Sources {
 ///
 /// `is_dir` is `None` if nothing is at `to`.
 pub(super) fn is_inside(to: &OsStr, is_dir: Option<bool>, sources: Sources, options: Options<'_>) -> Result<bool> {
-    ensure!(options.files_from.is_none() || sources == Sources::Dir, "--files-from needs one directory as its source");
+    ensure!(
+        options.files_from.is_none() || sources == Sources::Dir,
+        "a list of files needs one directory as its source"
+    );
     let needs_dir = sources == Sources::Several || sources == Sources::File && means_directory(to);
     if options.target == TargetMode::Exact {
         ensure!(sources != Sources::File || is_dir != Some(true), "{} is a directory; name the file", shown(to));
-        ensure!(!needs_dir, "-T takes one source and the name of its copy");
+        ensure!(!needs_dir, "an exact target takes one source and the name of its copy");
         return Ok(false);
     }
     match is_dir {
@@ -51,7 +54,7 @@ pub(super) fn is_inside(to: &OsStr, is_dir: Option<bool>, sources: Sources, opti
         _ if !needs_dir && options.target == TargetMode::Auto => Ok(false),
         Some(false) => Err(no_directory(to).into()),
         None if means_directory(to) || options.target == TargetMode::Inside => Ok(true),
-        None => Err(Advised::wrap(no_directory(to), "to create it for several files, end it with /")),
+        None => Err(Error::from(no_directory(to)).with_advice("to create it for several files, end it with /")),
     }
 }
 

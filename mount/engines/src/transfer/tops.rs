@@ -7,14 +7,13 @@ use super::stream::{Stream, followed};
 use super::target::{Sources, is_inside};
 use super::unfinished::{Unfinished, identity};
 use super::{Options, TargetMode, dir_of};
+use crate::error::{self, Context, Error, Hint, Result, bail, ensure, message};
 use crate::job::plan::Action;
 use crate::job::{Effect, Node, Place, Source, Step, Top};
 use crate::remote::place::may_link_to_share;
 use crate::remote::{
-    Destination, Entry, RemoteError, Tree, VISITS_IN_FLIGHT, is_connection_failure, means_directory, names,
-    no_directory, path_of, umask,
+    Destination, Entry, RemoteError, Tree, VISITS_IN_FLIGHT, means_directory, names, no_directory, path_of, umask,
 };
-use anyhow::{Context, Error, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use kfs_base::escape::shown;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,7 +126,8 @@ impl Transfer<'_> {
             && copy != to
         {
             let [source, copy, to] = [source, &copy, to].map(shown);
-            bail!("the copy of {source} could be {to} or {copy}; add -T for the first, or use -t {to} for the second");
+            let ambiguity = message!("the copy of {source} could be {to} or {copy}");
+            bail!(ambiguity.with_hint(Hint::ChooseTarget { directory: to }));
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Transfer<'_> {
                 },
                 (_, Some(_)) => Located::default(),
                 // The failure of its directory has been named.
-                (_, None) => return anyhow::Ok(None),
+                (_, None) => return error::ok(None),
             };
             Ok(Some(Top { path, dir, target: node, sources, origin: 0 }))
         };
@@ -220,7 +220,7 @@ impl Transfer<'_> {
                 top.adopt(dir.place());
             }
             // The request may still be executed.
-            Err(error) if is_connection_failure(error) => {}
+            Err(error) if error.kind().is_connection_failure() => {}
             _ => unfinished.end(),
         }
         Ok(created?.1)
@@ -260,9 +260,9 @@ impl Transfer<'_> {
         match (self.direction, dir_of(path).join(".").metadata()) {
             (Direction::Put, _) => RemoteError::NotFound { path: shown(path) }.into(),
             (Direction::Get, Err(error)) if kind == Sources::Dir => {
-                Error::new(error).context(format!("cannot create {}", shown(path)))
+                Error::from(error).context(format!("cannot create {}", shown(path)))
             }
-            (Direction::Get, Err(error)) => Error::new(error).context(unwritable(path)),
+            (Direction::Get, Err(error)) => Error::from(error).context(unwritable(path)),
             _ => no_directory(dir_of(path).as_os_str()).into(),
         }
     }

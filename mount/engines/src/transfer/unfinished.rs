@@ -6,9 +6,9 @@
 
 use super::target::Sources;
 use super::{Options, ResumeKey, TargetMode};
+use crate::error::{self, Hint, Result};
 use crate::job::{Node, Place};
 use crate::report::Reporter;
-use anyhow::Result;
 use kfs_base::escape::shown;
 use kfs_client::LossMark;
 use std::ffi::OsStr;
@@ -49,7 +49,7 @@ impl Unfinished {
     pub async fn resumes(&self, dir: &Node, target: &OsStr, reporter: &dyn Reporter) -> Result<bool> {
         let identity = &identity(dir);
         let is_empty = async {
-            anyhow::Ok(match dir.entry() {
+            error::ok(match dir.entry() {
                 Some(dir) => dir.tree.scan_up_to(dir.attr.ino, 1).await?.is_empty(),
                 None => fs::read_dir(target).is_ok_and(|mut entries| entries.next().is_none()),
             })
@@ -66,7 +66,7 @@ impl Unfinished {
 
     pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
         if (options.update || options.delete || options.move_after.is_some()) && options.target == TargetMode::Auto {
-            reporter.notice("creating the target; later runs need -T to update it, and not a copy inside it".into());
+            reporter.advise("creating the target".into(), Hint::NameExactTarget);
         }
         // `identify` reports a failure.
         self.file.iter().for_each(|file| drop(write(file, "")));
@@ -78,8 +78,7 @@ impl Unfinished {
             && !self.is_exact
         {
             let file = shown(file);
-            reporter
-                .notice(format!("if this transfer is interrupted, resume it with -T: cannot write {file}: {error}"));
+            reporter.advise(format!("cannot record this transfer's target in {file}: {error}"), Hint::NameExactTarget);
         }
     }
 

@@ -18,8 +18,8 @@ use super::ResumeKey;
 use super::delta::{Index, Planner, is_eligible};
 use super::extents::{ExtentId, is_zero};
 use super::flow::Allowance;
+use crate::error::{self, Result};
 use crate::remote::session::{Session, SessionError};
-use anyhow::Result;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use kfs_client::Client;
@@ -218,7 +218,7 @@ impl Uploader {
             Ok(claim) => claim,
             Err(error) => {
                 // Discard the partial file only if no other upload has claimed quota, since a claim may be too high.
-                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.quota.claimed() == 0) {
+                if let Some((name, _)) = earlier.filter(|_| error.kind().lacks_space() && self.quota.claimed() == 0) {
                     name.discard().await;
                 }
                 return Err(error);
@@ -250,12 +250,12 @@ impl Uploader {
                 self.index.supersede(&replaced);
                 Box::pin(self.index.save(&self.session(), layout, planner.into_signature())).await;
             }
-            anyhow::Ok((attr, size, extents))
+            error::ok((attr, size, extents))
         };
         match fill.await {
             Ok((attr, size, extents)) => Ok(TemporaryFile { temporary, attr, size, extents }),
             Err(error) => {
-                if key.is_none() || is_out_of_space(&error) {
+                if key.is_none() || error.kind().lacks_space() {
                     temporary.discard().await;
                 }
                 Err(error)
@@ -318,8 +318,4 @@ impl Uploader {
         }
         Ok(result?)
     }
-}
-
-pub(super) fn is_out_of_space(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)))
 }

@@ -2,8 +2,8 @@
 //!
 //! It needs no checksum, because the server rejects a cursor whose hash does not fit its number.
 
+use crate::error::{Context, Result, bail};
 use crate::remote::{Remote, names};
-use anyhow::{Context, Result, bail};
 use kfs_base::escape::shown;
 use kfs_base::small_file;
 use kfs_base::small_file::Survives;

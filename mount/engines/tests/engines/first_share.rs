@@ -4,7 +4,7 @@ use super::cluster::{Cluster, ROUND_TRIP_MS, simulate, with_cluster};
 use super::link::{Gate, Link};
 use super::tree_commands::within;
 use super::users::{User, grant_to_bob, replace};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::history::original;
 use kfs_engines::remote::{Remote, Tree, join};
 use kfs_engines::report::{Reporter, Silent};
@@ -52,7 +52,7 @@ fn a_ninth_first_share_waits_for_a_running_one() {
             Box::pin(members::grant(&home, path.as_ref(), &grant_to_bob(dir), &notices)).await
         };
         futures_util::future::try_join_all((0..9).map(&share)).await?;
-        anyhow::Ok(notices.0.into_inner()?)
+        kfs_engines::error::ok(notices.0.into_inner().unwrap())
     };
     assert_eq!(simulate(0, run).unwrap(), ["waiting for one of your other `kfs share` commands to finish"]);
 }

@@ -4,15 +4,15 @@ use super::cluster::{user_name, with_cluster};
 use super::trace::sleep_ms;
 use super::tree_commands::within;
 use super::users::{User, grant_to_bob, replace};
-use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use kfs_client::Account;
+use kfs_engines::error::{Context, Result};
 use kfs_engines::history::compare::{self, Pair};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::when::{Moment, version_id};
 use kfs_engines::history::{past, snapshots, undelete};
 use kfs_engines::job::{Extra, Fate, Removal};
-use kfs_engines::remote::{Remote, RemoteError, Tree, Usage};
+use kfs_engines::remote::{Remote, Tree, Usage};
 use kfs_engines::report::{Failures, Silent};
 use kfs_engines::shares::members;
 use kfs_engines::transfer::flow::Rate;
@@ -306,7 +306,7 @@ fn path(text: &str) -> &OsStr {
 }
 
 fn has_members<T>(result: Result<T>) -> bool {
-    result.is_err_and(|error| matches!(error.downcast_ref(), Some(RemoteError::HasMembers { .. })))
+    result.is_err_and(|error| error.kind() == kfs_engines::error::Kind::HasMembers)
 }
 
 async fn is_folder(home: &Tree, folder: &str) -> Result<bool> {

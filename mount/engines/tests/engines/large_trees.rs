@@ -5,9 +5,9 @@ use super::link::{Gate, Link};
 use super::simulated::deltas::Meter;
 use super::trace::now_ms;
 use super::users::User;
-use anyhow::Result;
 use futures_util::future::BoxFuture;
 use indicatif::ProgressBar;
+use kfs_engines::error::Result;
 use kfs_engines::remote::{Remote, Usage};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::{Direction, Options, TargetMode, Transfer, Uploaders};
@@ -41,7 +41,7 @@ struct Consenting;
 impl Reporter for Consenting {
     fn notice(&self, _: String) {}
 
-    fn confirm(&self, _: String, _: &str) -> BoxFuture<'_, Result<()>> {
+    fn confirm(&self, _: String, _: kfs_engines::error::Hint) -> BoxFuture<'_, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

@@ -4,10 +4,10 @@ use super::cluster::{ROUND_TRIP_MS, with_cluster};
 use super::trace::sleep_ms;
 use super::tree_commands::within;
 use super::users::{grant_to_bob, replace};
-use anyhow::Result;
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use kfs_engines::arguments::in_order;
+use kfs_engines::error::Result;
 use kfs_engines::remote::{Entry, MAX_PATH_BYTES, RemoteError, Tree, Usage, pipeline};
 use kfs_engines::report::{Failures, Silent};
 use kfs_engines::shares::members;
@@ -77,7 +77,7 @@ fn a_repeated_mv_replaces_nothing_in_its_copy() {
             while near.kind_at(&numbered(&to)[0]).await?.is_none() {
                 sleep_ms(ROUND_TRIP_MS / 4).await;
             }
-            anyhow::Ok(())
+            kfs_engines::error::ok(())
         };
         tokio::select! {
             started = is_started => started?,
@@ -102,7 +102,7 @@ fn an_interrupted_mv_takes_no_later_directory_for_its_copy() {
             while near.kind_at(&numbered(&to)[0]).await?.is_none() {
                 sleep_ms(ROUND_TRIP_MS / 4).await;
             }
-            anyhow::Ok(())
+            kfs_engines::error::ok(())
         };
         tokio::select! {
             copied = has_copied => copied?,

@@ -3,7 +3,7 @@
 use super::large_trees::Machine;
 use super::trace::sleep_ms;
 use super::users::replace;
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::{self, Direction, Options, TargetMode};
 use kfs_support::random::Random;

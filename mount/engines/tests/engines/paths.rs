@@ -3,7 +3,7 @@
 use super::cluster::with_cluster;
 use super::tree_commands::within;
 use super::users::replace;
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::remote::{RemoteError, Tree};
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::write_entry;

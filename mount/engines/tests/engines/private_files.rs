@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, simulate};
 use super::users::{User, grant_to_bob, replace};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::remote::Remote;
 use kfs_engines::report::Silent;

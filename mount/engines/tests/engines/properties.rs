@@ -4,8 +4,8 @@
 
 use super::cluster::{ROUND_TRIP_MS, with_cluster};
 use super::trace::sleep_ms;
-use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
+use kfs_engines::error::{Context, Result, ensure};
 use kfs_engines::job::{Change, Effect};
 use kfs_engines::remote::{Remote, TEMPORARY_PREFIX};
 use kfs_engines::report::{Failures, Reporter};
@@ -185,7 +185,7 @@ impl Item {
 impl Reporter for Consenting {
     fn notice(&self, _: String) {}
 
-    fn confirm(&self, _: String, _: &str) -> BoxFuture<'_, Result<()>> {
+    fn confirm(&self, _: String, _: kfs_engines::error::Hint) -> BoxFuture<'_, Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }

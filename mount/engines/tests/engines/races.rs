@@ -8,7 +8,7 @@ mod rules;
 
 use super::cluster::{ROUND_TRIP_MS, with_cluster};
 use super::trace::sleep_ms;
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::history::restore::{self, Leftovers, Mode};
 use kfs_engines::job::{Extra, Fate, Removal};
 use kfs_engines::moves;

@@ -4,7 +4,7 @@
 
 use super::cluster::{Cluster, simulate};
 use super::users::User;
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::job::{Change, Effect};
 use kfs_engines::remote::Remote;
 use kfs_engines::report::{Failures, Silent};

@@ -4,9 +4,9 @@ use super::cluster::with_cluster;
 use super::simulated::deltas::Site;
 use super::tree_commands::within;
 use super::users::{replace, uploader};
-use anyhow::Result;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
+use kfs_engines::error::Result;
 use kfs_engines::remote::{Entry, Tree};
 use kfs_engines::report::Silent;
 use kfs_engines::transfer::download::Download;
@@ -145,7 +145,7 @@ fn only_the_same_bytes_are_equal_however_a_file_is_stored() {
             for part in parts {
                 append(uploader, &target, part.as_bytes()).await?;
             }
-            anyhow::Ok(near.resolve(format!("/{number}").as_ref()).await?)
+            kfs_engines::error::ok(near.resolve(format!("/{number}").as_ref()).await?)
         };
         let resize = async |file: Attr, size| {
             uploader.set_attributes(file.ino, AttrChange { size: Some(size), ..AttrChange::default() }).await

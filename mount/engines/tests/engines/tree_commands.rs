@@ -3,8 +3,8 @@
 use super::cluster::{ROUND_TRIP_MS, with_cluster};
 use super::trace::{now_ms, sleep_ms};
 use super::users::{grant_to_bob, replace};
-use anyhow::{Context, Result};
 use indicatif::ProgressBar;
+use kfs_engines::error::{Context, Result};
 use kfs_engines::history::compare::{self, Pair};
 use kfs_engines::history::purge::Purge;
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
@@ -74,7 +74,7 @@ fn a_write_during_a_restore_stays_unless_its_undo_state_has_it() {
             let append = async {
                 sleep_ms(delay * ROUND_TRIP_MS).await;
                 let write = near.session.write(ino, 3, "more".into()).await;
-                anyhow::Ok(write.is_ok() && near.linked_inode(file, ino).await?.is_some())
+                kfs_engines::error::ok(write.is_ok() && near.linked_inode(file, ino).await?.is_some())
             };
             let target = Target { live: far, leftovers: &Leftovers::default(), reporter: &Silent };
             let (restored, is_written) = tokio::join!(Box::pin(restore::run(target, top, source, Mode::Exact)), append);

@@ -4,9 +4,9 @@ use super::cluster::{user_name, with_cluster};
 use super::trace::sleep_ms;
 use super::tree_commands::within;
 use super::users::{User, grant_to_bob, replace};
-use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 use kfs_base::mutex::lock;
+use kfs_engines::error::{Context, Result};
 use kfs_engines::history::restore::{self, Leftovers, Mode, Source, Target};
 use kfs_engines::history::undelete::{self, Options};
 use kfs_engines::history::when::{Moment, version_id};
@@ -281,7 +281,7 @@ impl Reporter for Said {
         lock(&self.0).push(text);
     }
 
-    fn confirm(&self, _: String, _: &str) -> BoxFuture<'_, Result<()>> {
+    fn confirm(&self, _: String, _: kfs_engines::error::Hint) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
             self.notice("asked".to_owned());
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;

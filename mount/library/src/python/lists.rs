@@ -4,16 +4,17 @@
 
 use super::replies::Parts;
 use super::requests::encode;
+use crate::error::{located, public_kind};
 use crate::view::{is_virtual, split, unless_outage};
 use crate::writer::{self, Intent};
-use crate::{Error, ErrorKind, Kfs, Metadata, Result, View, engine_kind, new_path};
-use anyhow::{bail, ensure};
+use crate::{Error, ErrorKind, Kfs, Metadata, Result, View, unreserved};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_engines::arguments::in_order;
+use kfs_engines::error::{self as engines, bail, ensure};
 use kfs_engines::job::{Change, Removal};
 use kfs_engines::remote::place::SHARED;
-use kfs_engines::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, is_connection_failure, umask};
+use kfs_engines::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, umask};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::upload::{Block, Overwrite};
 use kfs_engines::transfer::{Direction, Options, Transfer};
@@ -22,7 +23,6 @@ use serde_json::json;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 
@@ -52,7 +52,7 @@ impl Lists<'_> {
         self.run(files.first().map(|(path, _)| path), async |home, failures| {
             let write = async |index: usize| {
                 let (path, content) = &files[index];
-                let path = new_path(path)?;
+                let path = unreserved(path)?;
                 let place = match writer::find_place(home, path).await {
                     Err(error) if is_missing(&error) && create_parent(home, path).await? => {
                         writer::find_place(home, path).await?
@@ -79,7 +79,7 @@ impl Lists<'_> {
             let attempt = async |from: &Path, to: &Path| {
                 let is_stuck = from.ancestors().chain(to.ancestors()).any(|path| stuck.borrow().contains(path));
                 ensure!(!is_stuck, "an earlier rename of one of these paths has failed");
-                let (from, to) = (from.as_os_str(), new_path(to)?);
+                let (from, to) = (from.as_os_str(), unreserved(to)?);
                 match self.kfs.rename_in(home, from, to).await {
                     Err(error)
                         if is_missing(&error)
@@ -139,7 +139,7 @@ impl Lists<'_> {
         let first = pairs.first().map(|(source, _)| source.clone());
         self.run(first.as_ref(), async |home, failures| {
             if direction != Direction::Get {
-                pairs.retain(|(_, target)| new_path(target).map_err(|error| failures.add(error.into())).is_ok());
+                pairs.retain(|(_, target)| unreserved(target).map_err(|error| failures.add(error)).is_ok());
             }
             let job = async {
                 if direction != Direction::Put {
@@ -160,7 +160,7 @@ impl Lists<'_> {
     fn run<T>(
         &self,
         first: Option<&PathBuf>,
-        work: impl AsyncFnOnce(&Tree, &Failures<'_>) -> anyhow::Result<T>,
+        work: impl AsyncFnOnce(&Tree, &Failures<'_>) -> engines::Result<T>,
     ) -> Result<T> {
         let path = first.map_or(OsStr::new("/"), |path| path.as_os_str());
         // Dropping the failures reports the last of them.
@@ -172,9 +172,9 @@ impl Lists<'_> {
         &self,
         count: usize,
         paths_of: impl Fn(usize) -> [&'p OsStr; PATHS],
-        job: impl AsyncFn(usize) -> anyhow::Result<()>,
+        job: impl AsyncFn(usize) -> engines::Result<()>,
         failures: &Failures<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> engines::Result<()> {
         let attempt = async |index: usize| if self.parts.is_cancelled() { Ok(()) } else { job(index).await };
         let mut results = pin!(in_order(0..count, |index| paths_of(*index), &attempt));
         while let Some(result) = results.next().await {
@@ -183,7 +183,7 @@ impl Lists<'_> {
         Ok(())
     }
 
-    async fn until_cancelled(&self, job: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    async fn until_cancelled(&self, job: impl Future<Output = engines::Result<()>>) -> engines::Result<()> {
         tokio::select! {
             biased;
             () = self.parts.cancelled() => bail!("the call was cancelled"),
@@ -195,14 +195,13 @@ impl Lists<'_> {
 impl Reporter for Parts<'_> {
     fn notice(&self, _: String) {}
 
-    fn failure(&self, error: &anyhow::Error) {
-        let local_number = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
-        self.report(&json!({ "failed": [format!("{:?}", engine_kind(error)), format!("{error:#}"), local_number] }));
+    fn failure(&self, error: &engines::Error) {
+        self.report(&json!({ "failed": Error::of(error).for_python() }));
     }
 }
 
 /// The shared folders with members that `paths` lists together with their parents. A removal does not empty them.
-async fn inner_folders<'p>(home: &Tree, paths: &'p [PathBuf]) -> anyhow::Result<BTreeSet<&'p Path>> {
+async fn inner_folders<'p>(home: &Tree, paths: &'p [PathBuf]) -> engines::Result<BTreeSet<&'p Path>> {
     let listed = BTreeSet::from_iter(paths.iter().map(PathBuf::as_path));
     let parents = BTreeSet::from_iter(paths.iter().filter_map(|path| path.parent()));
     let inner = parents.into_iter().filter(|dir| dir.parent().is_some_and(|above| listed.contains(above)));
@@ -211,7 +210,7 @@ async fn inner_folders<'p>(home: &Tree, paths: &'p [PathBuf]) -> anyhow::Result<
         match checked.await {
             Err(RemoteError::HasMembers { .. }) => Ok(Some(dir)),
             // The removal reports the paths that it cannot find.
-            checked => unless_outage(checked.map_err(anyhow::Error::from)).map(|_| None),
+            checked => unless_outage(checked.map_err(engines::Error::from)).map(|_| None),
         }
     };
     let folders: Vec<_> = stream::iter(inner).map(&check).buffer_unordered(VISITS_IN_FLIGHT).try_collect().await?;
@@ -219,14 +218,14 @@ async fn inner_folders<'p>(home: &Tree, paths: &'p [PathBuf]) -> anyhow::Result<
 }
 
 /// Replaces the symlinks in the sources' directories, and drops `/Shared` and its owners, which only hold other sources.
-async fn resolve_sources(view: &View, home: &Tree, pairs: Vec<Pair>) -> anyhow::Result<Vec<Pair>> {
+async fn resolve_sources(view: &View, home: &Tree, pairs: Vec<Pair>) -> engines::Result<Vec<Pair>> {
     let resolve = async |dir: PathBuf| {
         let real = match view.follow(home, dir.as_os_str()).await {
             Err(error) if is_virtual(&error) => None,
             // The transfer reports the sources that it cannot open.
             found => Some(unless_outage(found)?.map_or_else(|| dir.clone(), |entry| entry.path.into())),
         };
-        anyhow::Ok((dir, real))
+        engines::ok((dir, real))
     };
     let dirs = BTreeSet::from_iter(pairs.iter().filter_map(|(source, _)| source.parent().map(Path::to_owned)));
     let dirs: BTreeMap<PathBuf, Option<PathBuf>> =
@@ -237,7 +236,7 @@ async fn resolve_sources(view: &View, home: &Tree, pairs: Vec<Pair>) -> anyhow::
 }
 
 /// The tree from which to open all sources. A share has its own versions and snapshots.
-async fn source_tree(view: &View, home: &Tree, pairs: &[Pair]) -> anyhow::Result<Tree> {
+async fn source_tree(view: &View, home: &Tree, pairs: &[Pair]) -> engines::Result<Tree> {
     let holds_all = |dir: &&Path| pairs.iter().all(|(source, _)| source.starts_with(dir));
     let top = pairs.first().and_then(|(source, _)| source.ancestors().find(holds_all)).unwrap_or(Path::new("/"));
     match view.tree(home, top.as_os_str()).await {
@@ -246,18 +245,17 @@ async fn source_tree(view: &View, home: &Tree, pairs: &[Pair]) -> anyhow::Result
     }
 }
 
-/// Adds `path` to the error of one job. An outage keeps its type, by which it ends the other jobs.
-fn named(path: &OsStr, result: anyhow::Result<()>) -> anyhow::Result<()> {
-    result
-        .map_err(|error| if is_connection_failure(&error) { error } else { Error::from_engine_at(path, error).into() })
+/// Adds `path` to the error of one job. An outage concerns all of them.
+fn named(path: &OsStr, result: engines::Result<()>) -> engines::Result<()> {
+    result.map_err(|error| if error.kind().is_connection_failure() { error } else { located(path, error) })
 }
 
-fn is_missing(error: &anyhow::Error) -> bool {
-    engine_kind(error) == ErrorKind::NotFound
+fn is_missing(error: &engines::Error) -> bool {
+    public_kind(error.kind()) == ErrorKind::NotFound
 }
 
 /// Users of object stores expect no directories. False for `/Shared`, where a real one would hide all later shares.
-async fn create_parent(home: &Tree, path: &OsStr) -> anyhow::Result<bool> {
+async fn create_parent(home: &Tree, path: &OsStr) -> engines::Result<bool> {
     let Some((dir, _)) = split(path).filter(|(dir, _)| Path::new(dir) != Path::new("/").join(SHARED)) else {
         return Ok(false);
     };

@@ -2,7 +2,7 @@
 
 use super::lists::{Lists, Pair};
 use super::replies::{Parts, receive_descriptor};
-use crate::{Error, File, Intent, Kfs, Metadata, Result, Watcher, Writer};
+use crate::{File, Intent, Kfs, Metadata, Result, Watcher, Writer};
 use kfs_engines::history::author;
 use kfs_engines::transfer::Direction;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
@@ -148,9 +148,9 @@ pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
         let reply = match login {
             Ok(kfs) => match answer(kfs, channel, &mut stream, request, &payload) {
                 Ok(result) => json!({ "done": result }),
-                Err(error) => json!({ "error": describe_error(&error) }),
+                Err(error) => json!({ "error": error.for_python() }),
             },
-            Err(error) => json!({ "error": describe_error(error), "login_failed": true }),
+            Err(error) => json!({ "error": error.for_python(), "login_failed": true }),
         };
         channel.send(&reply)?;
     }
@@ -201,7 +201,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             };
             view(at).stream_ranges(&paths, range_of, |index, piece| match piece {
                 Ok(content) => parts.send(&json!([index, null]), content),
-                Err(error) => parts.send(&json!([index, describe_error(&error)]), &[]),
+                Err(error) => parts.send(&json!([index, error.for_python()]), &[]),
             })?;
         }
         (Request::HasRights, _) => return Ok(has_rights_of_python().into()),
@@ -290,10 +290,6 @@ fn decode_pairs(pairs: Vec<(RemotePath, RemotePath)>) -> Vec<Pair> {
 fn describe(path: &Path, metadata: &Metadata) -> Value {
     let Metadata { kind, size, mode, modified, content_id } = metadata;
     json!([encode(path), kind, size, mode, seconds(*modified), format!("{content_id:032x}")])
-}
-
-fn describe_error(error: &Error) -> Value {
-    json!([format!("{:?}", error.kind()), error.to_string()])
 }
 
 fn seconds(time: SystemTime) -> f64 {

@@ -3,7 +3,7 @@
 use super::Executor;
 use crate::local::modes;
 use crate::model::{Base, Item, Node, RelPath, Side};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::job::only_mtime;
 use proto::Time;
 use proto::message::{AttrChange, View};

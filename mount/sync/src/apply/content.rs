@@ -8,7 +8,7 @@ use crate::local::git::{self, Index, Kind};
 use crate::local::{disk, hash_blocks, modes, rules, stat};
 use crate::model::{Base, Content, Hash, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::state::Update;
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::transfer::upload::MAX_SMALL_BYTES;
 use kfs_engines::transfer::upload::{Inherit, Overwrite, Target};
 use kfs_engines::transfer::{ResumeKey, is_large, read_chunk};

@@ -9,8 +9,8 @@ use crate::model::{Base, Content, Items, Node, RelPath, STATE_DIR, Side, Sides, 
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
 use crate::state::{Meta, Snapshot, State, Update};
-use anyhow::Result;
 use futures_util::{StreamExt, stream};
+use kfs_engines::error::Result;
 use kfs_engines::remote::LISTINGS_IN_FLIGHT;
 use proto::Epoch;
 use proto::message::FileKind;

@@ -8,8 +8,8 @@ use crate::model::Items;
 use crate::plan::Action;
 use crate::remote::Namespaces;
 use crate::state::{Horizons, Note, State, Update};
-use anyhow::{Context, Result, bail};
 use kfs_client::Client;
+use kfs_engines::error::{self, Context, Error, Result, bail};
 use proto::message::{FeedCursor, FeedRequest, FeedResponse};
 use proto::{Epoch, NamespaceId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +23,12 @@ pub struct Ledger {
     unflushed: BTreeSet<PathBuf>,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the server has lost changes, as after a restore, so sync merges both sides without deleting")]
-pub struct RolledBack;
+fn rolled_back() -> Error {
+    Error::new(
+        error::Kind::RolledBack,
+        "the server has lost changes, as after a restore, so sync merges both sides without deleting",
+    )
+}
 
 impl Ledger {
     pub fn new(mut state: State) -> Result<Ledger> {
@@ -75,7 +78,7 @@ impl Ledger {
         self.updates.push(update);
     }
 
-    /// Fails with [`RolledBack`] unless the server has everything that the base and the uncommitted updates record.
+    /// Fails with [`rolled_back`] unless the server has everything that the base and the uncommitted updates record.
     pub async fn verify(&mut self, remote: &Namespaces) -> Result<()> {
         let has_updates = !self.updates.is_empty();
         advance(&mut self.horizons.top, &remote.top.client, has_updates).await?;
@@ -111,11 +114,11 @@ async fn advance(horizon: &mut Option<(FeedCursor, Epoch)>, client: &Client, has
         match client.requests().feed(FeedRequest::Head { since: horizon.map(|(cursor, _)| cursor) }).await? {
             FeedResponse::Head { cursor, epoch } => ((cursor, epoch), !has_updates),
             FeedResponse::Expired => (client.requests().feed_head().await?, false),
-            _ => bail!(RolledBack),
+            _ => bail!(rolled_back()),
         };
     // No cursor vouches for these cases, but a server loses changes only between epochs.
     if !is_proven && horizon.is_some_and(|(_, epoch)| epoch != head.1) {
-        bail!(RolledBack);
+        bail!(rolled_back());
     }
     *horizon = Some(head);
     Ok(())

@@ -8,14 +8,14 @@ mod growth;
 mod queue;
 pub mod send;
 
-pub use queue::{InBackground, Order, Subject};
+pub use queue::{Order, Subject};
 
 use crate::events::{Events, Retries};
 use crate::local::Disk;
 use crate::model::{Hash, RelPath, STATE_DIR, Scope};
 use crate::remote::{Namespace, Namespaces};
-use anyhow::Result;
 use indicatif::ProgressBar;
+use kfs_engines::error::Result;
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::ResumeKey;
 use kfs_engines::transfer::delta::Index;

@@ -3,7 +3,7 @@
 use super::Executor;
 use crate::local::{Disk, disk};
 use crate::model::{Base, Busy, Item, RelPath, Side, database_of, hash, host};
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{FeedRequest, FeedResponse, FileKind, UnclosedFile, WriteKind};
 use std::cell::RefCell;

@@ -3,7 +3,7 @@
 use super::Executor;
 use crate::model::{Busy, Item, RelPath, Side};
 use crate::plan::Step;
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use proto::message::{FileKind, Outcome, View};
 
 impl Executor<'_> {

@@ -1,13 +1,11 @@
 //! Tracks paths that could not be synced, and when to try them again.
 
 use crate::model::{Busy, RelPath, Scope};
-use kfs_engines::remote::RemoteError;
-use kfs_engines::remote::session::SessionError;
+use kfs_engines::error::{Error, Kind};
 use kfs_engines::report::Reporter;
-use kfs_engines::transfer::download::Overwritten;
 use proto::message::Refusal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,17 +90,17 @@ impl Retries {
     }
 
     /// `cost` is the time that the attempt took. An upload that fails late is not repeated back to back.
-    pub fn fail(&mut self, path: &RelPath, error: &anyhow::Error, cost: Duration) {
+    pub fn fail(&mut self, path: &RelPath, error: &Error, cost: Duration) {
         if self.failures.contains_key(path) {
             return;
         }
         let earlier = self.retried.remove(path);
-        let (least, pause) = if is_race(error) { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
-        let is_overwritten = matches!(error.downcast_ref(), Some(Busy::Overwriting));
+        let (least, pause) = if error.kind().is_race() { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
+        let is_overwritten = error.kind() == Kind::Busy(Busy::Overwriting);
         let awaits = is_overwritten.then(|| Busy::Overwriting.to_string());
         let most = if is_overwritten { POLL_ATTEMPTS } else { u32::MAX };
         let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least).min(most);
-        let lacks_space = matches!(refusal(error), Some(Refusal::QuotaExceeded | Refusal::NoSpace));
+        let lacks_space = error.kind().lacks_space();
         let message = (attempts >= SILENT_ATTEMPTS).then(|| explain(error));
         if let Some(text) = &message
             && earlier.is_none_or(|earlier| earlier.message != message)
@@ -164,37 +162,16 @@ fn delay(attempts: u32) -> Duration {
     FIRST_DELAY.saturating_mul(2_u32.saturating_pow(attempts)).min(MAX_DELAY)
 }
 
-fn refusal(error: &anyhow::Error) -> Option<Refusal> {
-    match (error.downcast_ref(), error.downcast_ref()) {
-        (Some(SessionError::Refused(refusal)), _) | (_, Some(RemoteError::Refused { refusal, .. })) => Some(*refusal),
-        (_, Some(RemoteError::NotFound { .. })) => Some(Refusal::NotFound),
-        _ => None,
-    }
-}
-
-fn is_race(error: &anyhow::Error) -> bool {
-    use ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, NotADirectory, NotFound};
-    use Refusal::{Conflict, Exists, NotEmpty, NotWithoutEarlier, Overtaken, Stale};
-    let kind = error.downcast_ref().map(io::Error::kind);
-    error.is::<Busy>()
-        || error.is::<Overwritten>()
-        || matches!(kind, Some(AlreadyExists | DirectoryNotEmpty | IsADirectory | NotADirectory | NotFound))
-        || matches!(
-            refusal(error),
-            Some(Conflict | Exists | NotEmpty | NotWithoutEarlier | Overtaken | Stale | Refusal::NotFound)
-        )
-}
-
-fn explain(error: &anyhow::Error) -> String {
-    let text = match (refusal(error), error.downcast_ref().map(io::Error::kind)) {
-        (Some(Refusal::QuotaExceeded), _) => {
+fn explain(error: &Error) -> String {
+    let text = match error.kind() {
+        Kind::Refused(Refusal::QuotaExceeded) => {
             "quota exceeded; delete files, or ask for a larger quota or share limit (see `kfs df`)"
         }
-        (Some(Refusal::NoSpace), _) => "the server's disk is full; delete files or tell the administrator",
-        (Some(Refusal::NotPermitted), _) => "the remote directory is read-only; ask its owner for write access",
+        Kind::Refused(Refusal::NoSpace) => "the server's disk is full; delete files or tell the administrator",
+        Kind::Refused(Refusal::NotPermitted) => "the remote directory is read-only; ask its owner for write access",
         // A scan precedes each attempt, so another client has replaced the entry in between every time.
-        (Some(Refusal::NotFound), _) => "it keeps changing on the server",
-        (_, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) => {
+        Kind::NotFound | Kind::Refused(Refusal::NotFound) => "it keeps changing on the server",
+        Kind::Local(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
             "the local disk is full; free some space, for example in .kfs/trash"
         }
         _ => return format!("{error:#}"),
@@ -205,11 +182,14 @@ fn explain(error: &anyhow::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kfs_engines::remote::RemoteError;
+    use kfs_engines::remote::session::SessionError;
 
     #[test]
     fn a_file_that_is_replaced_before_each_download_is_not_called_missing() {
-        let error = RemoteError::call("log".as_ref())(SessionError::Refused(Refusal::Stale)).into();
-        assert!(is_race(&error));
+        let error: kfs_engines::error::Error =
+            RemoteError::call("log".as_ref())(SessionError::Refused(Refusal::Stale)).into();
+        assert!(error.kind().is_race());
         assert_eq!(explain(&error), "it keeps changing on the server");
     }
 }

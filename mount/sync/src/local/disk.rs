@@ -7,10 +7,10 @@ use super::conflict;
 use super::modes::{self, with_write_access};
 use super::trash::Trash;
 use crate::model::{
-    Busy, Fatal, Hash, LOCK_FILE, Node, RelPath, SAMPLED_BYTES, STAGING_DIR, STATE_DIR, Sketch, Stamp, hash,
+    Busy, Hash, LOCK_FILE, Node, RelPath, SAMPLED_BYTES, STAGING_DIR, STATE_DIR, Sketch, Stamp, fatal, hash,
 };
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::transfer::extents::skip_hole;
 use kfs_engines::transfer::own_files::Exclusions;
 use kfs_engines::transfer::{read_chunk, writers};
@@ -75,7 +75,7 @@ impl Disk {
     pub fn check_root(&self) -> Result<()> {
         let advice = "mount its disk or put it back, then start sync again";
         let gone = || {
-            Fatal(format!("{} or its {STATE_DIR} directory is missing or was replaced; {advice}", shown(&self.root)))
+            fatal(format!("{} or its {STATE_DIR} directory is missing or was replaced; {advice}", shown(&self.root)))
         };
         ensure!(identity(&self.root) == self.identity, gone());
         Ok(())
@@ -374,10 +374,14 @@ mod tests {
         }
         descend(File::open(&disk.root).unwrap().into(), "a/b/c".as_ref()).unwrap();
         for path in ["a/link/new", "a/link/c/new", "file/new"] {
-            assert!(matches!(disk.locate(&path.into()).unwrap_err().downcast_ref(), Some(Busy::Changed)), "{path}");
+            assert_eq!(
+                disk.locate(&path.into()).unwrap_err().kind(),
+                kfs_engines::error::Kind::Busy(Busy::Changed),
+                "{path}"
+            );
         }
         let missing = disk.locate(&"a/absent/new".into()).unwrap_err();
-        assert_eq!(missing.downcast_ref().map(io::Error::kind), Some(ErrorKind::NotFound));
+        assert_eq!(missing.kind(), kfs_engines::error::Kind::Local(ErrorKind::NotFound));
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! What a folder syncs on this machine, and in which direction.
 
 use super::{RelPath, Side, is_reserved};
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::remote::names;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

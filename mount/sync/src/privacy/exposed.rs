@@ -4,9 +4,9 @@
 
 use crate::local::conflict::is_conflict_copy;
 use crate::model::{Items, RelPath, Scope};
-use anyhow::Result;
 use kfs_base::escape::{quoted, shown};
-use kfs_engines::remote::{Entry, RemoteError, Tree, join};
+use kfs_engines::error::{self, Result};
+use kfs_engines::remote::{Entry, Tree, join};
 use kfs_engines::report::Reporter;
 use kfs_engines::transfer::flow::Rate;
 use kfs_engines::transfer::own_files::{Exclusions, is_saved_credential};
@@ -55,7 +55,7 @@ impl Exposed {
                         found.insert(path, advice(&file).await);
                     }
                 }
-                Err(error) if matches!(error.downcast_ref(), Some(RemoteError::NotFound { .. })) => {}
+                Err(error) if error.kind() == error::Kind::NotFound => {}
                 // The scan reports an outage or a lost share.
                 Err(_) => found.extend(self.0.clone()),
             }

@@ -7,6 +7,7 @@ use crate::local::{Disk, Syntax, Walk, side_file, stat};
 use crate::model::{FileId, RelPath, STATE_DIR, checksum, is_reserved};
 use crate::state::Pairing;
 use kfs_base::mutex::lock;
+use kfs_engines::error::{self};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs;
@@ -121,7 +122,7 @@ impl Lookout {
         notes.next_walk = Some(Instant::now() + started.elapsed() * PAUSE_FACTOR);
         // After a failure, the next walk tries again.
         let save =
-            || anyhow::Ok(side_file::save(&self.root, FILE, rmp_serde::to_vec(&(&notes.all, notes.is_incomplete))?)?);
+            || error::ok(side_file::save(&self.root, FILE, rmp_serde::to_vec(&(&notes.all, notes.is_incomplete))?)?);
         notes.is_unsaved = notes.is_unsaved && save().is_err();
     }
 }

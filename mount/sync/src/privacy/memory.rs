@@ -8,7 +8,7 @@ use super::{Sighting, follow_links, may_upload_tracked};
 use crate::local::{Disk, OuterRules, Patterns, RuleFile, RuleKind, Rules, Syntax, git, is_open_for_writing, stat};
 use crate::model::{Busy, FileId, Items, Node, RelPath, Side, Stamp, host, is_reserved};
 use crate::state::{Snapshot, State};
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use proto::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};

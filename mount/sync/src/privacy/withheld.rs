@@ -12,7 +12,7 @@ use crate::model::{
 };
 use crate::plan::{Action, Plan, Step};
 use crate::state::{Note, State, Stored};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::message::FileKind;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

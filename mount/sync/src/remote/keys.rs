@@ -4,8 +4,8 @@
 //! Sync would then upload its whole copy under a key that the server has chosen.
 
 use crate::state::{Note, State, Stored};
-use anyhow::{Result, ensure};
 use kfs_client::{Client, changed_key};
+use kfs_engines::error::{Result, ensure};
 use proto::NamespaceId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 
 use crate::model::{FileId, Items, RelPath};
 use crate::state::{Note, State, Stored};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::{Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

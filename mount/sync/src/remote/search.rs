@@ -2,8 +2,8 @@
 
 use super::Namespaces;
 use crate::model::{Items, Places, RelPath};
-use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kfs_engines::error::Result;
 use kfs_engines::remote::{RemoteError, files_in_flight};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};

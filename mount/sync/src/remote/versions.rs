@@ -3,8 +3,8 @@
 use super::{Namespace, Namespaces};
 use crate::local::git::{Index, MAX_INDEX_BYTES};
 use crate::local::{Disk, hash_blocks};
-use crate::model::{Busy, Item, Node, RelPath, Side, hash};
-use anyhow::Result;
+use crate::model::{Item, Node, RelPath, Side, hash};
+use kfs_engines::error::{self, Result};
 use kfs_engines::history::versions;
 use kfs_engines::remote::join;
 use proto::Ino;
@@ -25,9 +25,11 @@ impl Namespaces {
         let Some(local) = item.now.local.filter(|_| item.base.is_none() && item.frozen != Some(Side::Local)) else {
             return Ok(false);
         };
-        self.has_version(path, local, neighbour, disk).await.or_else(|error| match error.is::<Busy>() {
-            true => Err(error),
-            false => Ok(false),
+        self.has_version(path, local, neighbour, disk).await.or_else(|error| {
+            match matches!(error.kind(), error::Kind::Busy(_)) {
+                true => Err(error),
+                false => Ok(false),
+            }
         })
     }
 

@@ -15,9 +15,9 @@ use crate::model::{
 use crate::plan::{Action, Plan, Step};
 use crate::remote::Namespaces;
 use crate::state::{Checkpoints, Note, Snapshot, State, Stored, is_counted};
-use anyhow::Result;
 use deliberate::Deliberate;
 use holds::Answers;
+use kfs_engines::error::Result;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 

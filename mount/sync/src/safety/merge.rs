@@ -8,7 +8,7 @@ use crate::model::{Item, Items, RelPath, Side, Skip};
 use crate::plan::{Action, Plan, Step, plan};
 use crate::privacy::pauses;
 use crate::state::{Identity, Merge, State, Update};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use std::collections::BTreeSet;
 
 pub fn is_copy(disk: &Disk, state: &mut State) -> Result<bool> {

@@ -8,6 +8,7 @@ use crate::model::{Items, RelPath, Side};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
 use crate::state::Update;
+use kfs_engines::error::Error;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Without these, a further work tree loses its work.
@@ -25,7 +26,7 @@ pub struct Repositories<'a> {
 pub struct Repairs {
     pub rescans: Vec<RelPath>,
     pub corrections: Vec<Update>,
-    pub failed: Vec<(RelPath, anyhow::Error)>,
+    pub failed: Vec<(RelPath, Error)>,
 }
 
 impl Repositories<'_> {

@@ -8,7 +8,7 @@ use crate::model::{
 };
 use crate::privacy::{Sources, Withheld, follow_links, is_issued_secret, may_upload_tracked};
 use crate::state::{Pairing, Snapshot};
-use anyhow::Result;
+use kfs_engines::error::{self, Result};
 use kfs_engines::remote::place::SHARED;
 use kfs_engines::transfer::attributes::local_mode;
 use proto::message::FileKind;
@@ -150,7 +150,7 @@ impl Examiner<'_> {
 
     /// Whether something below the directory was freed from an earlier directory of the same path.
     fn has_earlier_content(&self) -> Result<bool> {
-        let birth = |path: &RelPath| anyhow::Ok(self.base.get(path)?.map_or(0, |base| base.nodes.local.id.birth_nanos));
+        let birth = |path: &RelPath| error::ok(self.base.get(path)?.map_or(0, |base| base.nodes.local.id.birth_nanos));
         for path in self.base.paused_below(self.path, Pause::Freed)? {
             if birth(&path)? < birth(&path.parent())? {
                 return Ok(true);

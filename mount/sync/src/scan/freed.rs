@@ -4,7 +4,7 @@ use super::Scan;
 use super::moves::Move;
 use crate::model::{Pause, RelPath, Side};
 use crate::state::{Snapshot, Update};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Moves the base of each such tree to its new path, and leaves that path to the next round.

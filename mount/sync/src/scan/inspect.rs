@@ -6,7 +6,7 @@ use crate::local::{Disk, RuleFile, RuleLine};
 use crate::model::{Item, Node, Reason, RelPath, Side, Verdict, originals};
 use crate::privacy::{Sources, Withheld};
 use crate::state::{Pairing, Snapshot};
-use anyhow::Result;
+use kfs_engines::error::{Result, bail};
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -53,7 +53,7 @@ impl<'a> Inspector<'a> {
             }
             parent = self.enter(&parent, path, item, &mut files);
         }
-        anyhow::bail!("the folder's top has no verdict")
+        bail!("the folder's top has no verdict")
     }
 
     /// Looks for unsent changes at or below this path.

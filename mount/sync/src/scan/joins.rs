@@ -7,7 +7,7 @@ use crate::plan::renames;
 use crate::privacy::Withheld;
 use crate::remote::Namespaces;
 use crate::state::{Snapshot, State, Update};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::NamespaceId;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,8 +8,8 @@ use crate::local::{Disk, Walk};
 use crate::model::{DOT_GIT, GIT_IGNORE_FILE, GIT_MARKER, RelPath, Scope, Side};
 use crate::privacy::Sources;
 use crate::state::State;
-use anyhow::{Context, Result};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result};
 use std::fs;
 
 /// Whether the folder's top has the marker, or had it when it was last synced.

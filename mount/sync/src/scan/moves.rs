@@ -19,7 +19,7 @@ use crate::model::{
 use crate::privacy::pauses::awaits_link;
 use crate::remote::{Namespaces, search};
 use crate::state::{Meta, Pairing, Snapshot};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use unfinished::Unfinished;
 
 /// On `side`, the node that the base has at `from` is now at `to`.

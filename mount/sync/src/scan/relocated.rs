@@ -4,8 +4,8 @@ use crate::local::Disk;
 use crate::model::{Item, Items, Node, RelPath, Side, Stamp, hash};
 use crate::remote::Namespaces;
 use crate::state::Update;
-use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kfs_engines::error::Result;
 use kfs_engines::remote::LISTINGS_IN_FLIGHT;
 
 /// Points the base of each unchanged file at its copy. Returns the updates for the state.

@@ -17,7 +17,7 @@ use crate::plan::Plan;
 use crate::privacy::{Lookout, Sources, Withheld, WorkTrees, pauses};
 use crate::remote::Namespaces;
 use crate::state::{Checkpoints, Merge, Note, Pairing, Snapshot, State, Update};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::report::Reporter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

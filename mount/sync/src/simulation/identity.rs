@@ -219,7 +219,7 @@ fn undelete_recreates_deleted_directories_below_a_renamed_one() {
 async fn bring_back(live: &Tree, name: &str) -> Result<()> {
     let source = undelete::find_source(live, path(name), false, &Silent).await?.context("it exists")?;
     let target = Target { live, leftovers: &Leftovers::default(), reporter: &Silent };
-    restore::run(target, path(name), source, Mode::Keep).await.map(drop)
+    Ok(restore::run(target, path(name), source, Mode::Keep).await.map(drop)?)
 }
 
 async fn paths_of_versions(tree: &Tree, name: &str) -> Vec<OsString> {

@@ -117,7 +117,7 @@ impl RemoteUsers {
                 let granted = members::grant(&self.alice, &path, &grant_to_bob(&self.state_dir), &Silent).await;
                 let shares = self.bob.client.account().shares().await?;
                 self.shares.extend(shares.iter().map(|share| (link_target(share), share.namespace)));
-                return granted.map(drop);
+                return Ok(granted.map(drop)?);
             }
             Command::Undelete(_) => {
                 (undelete::find_source(&live, &path, false, &Silent).await?.context("it exists")?, Mode::Keep)
@@ -131,7 +131,7 @@ impl RemoteUsers {
         let target = restore::Target { live: &live, leftovers: &Leftovers::default(), reporter: &Silent };
         let restored = restore::run(target, &path, source, mode).await;
         target.leftovers.remove(&Silent).await;
-        restored.map(drop)
+        Ok(restored.map(drop)?)
     }
 
     pub async fn set_role(&self, role: Option<Role>) -> Result<()> {

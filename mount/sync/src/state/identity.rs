@@ -2,7 +2,7 @@
 
 use crate::local::{Disk, stat};
 use crate::model::{FileId, LOCK_FILE, STATE_DIR, STATE_FILE};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

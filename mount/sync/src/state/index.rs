@@ -4,7 +4,7 @@
 
 use super::Raw;
 use crate::model::{Base, Hash, RelPath, Side};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use redb::{ReadOnlyTable, ReadableTable, Table, TableDefinition};
 
 pub const IDS: TableDefinition<Raw, ()> = TableDefinition::new("by inode");

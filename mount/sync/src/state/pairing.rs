@@ -2,9 +2,9 @@
 
 use crate::local::{Disk, Rules, Syntax, is_mountpoint, side_file};
 use crate::model::{Choices, Direction, Hash, RelPath, STATE_DIR, STATUS_FILE, checksum, hash};
-use anyhow::{Context, Result};
 use kfs_base::escape::{quoted, shown};
 use kfs_client::connect::{Access, SavedLogin};
+use kfs_engines::error::{Context, Result};
 use kfs_engines::transfer::flow::Rate;
 use serde::{Deserialize, Serialize};
 use std::ffi::{OsStr, OsString};

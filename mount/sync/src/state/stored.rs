@@ -1,7 +1,7 @@
 //! A value that is kept in a note of the state, and written only when it has changed.
 
 use super::{Note, State};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Deref, DerefMut};

@@ -8,8 +8,8 @@ use super::lag::{Lag, overlaps};
 use super::{Ask, Monitor, Phase, TIMEOUT, is_running, request, saved, send};
 use crate::model::{Decision, RelPath, Selection};
 use crate::safety::Paths;
-use anyhow::{Context, Result, ensure};
 use kfs_base::mutex::lock;
+use kfs_engines::error::{self, Context, Result, ensure};
 use kfs_sys::socket::Channel;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ pub fn wait(dir: &Path, paths: &[PathBuf], timeout: Duration) -> Option<Lag> {
 impl Answer {
     pub fn parse(dir: &Path, paths: &[PathBuf], decision: Decision) -> Result<Answer> {
         let parse =
-            |path: &[PathBuf]| anyhow::Ok(Selection::parse(dir, path)?.paths().first().cloned().unwrap_or_default());
+            |path: &[PathBuf]| error::ok(Selection::parse(dir, path)?.paths().first().cloned().unwrap_or_default());
         Ok(Answer { holds: paths.chunks(1).map(parse).collect::<Result<_>>()?, decision })
     }
 

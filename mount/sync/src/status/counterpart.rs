@@ -3,7 +3,7 @@
 use crate::model::{Node, RelPath, STATE_DIR, STATE_FILE};
 use crate::state::State;
 use crate::status;
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::Ino;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;

@@ -4,7 +4,7 @@
 
 use super::{Ask, Monitor, Report, send};
 use crate::events::{Verdict, Waiters};
-use anyhow::{Context, Result, anyhow, bail};
+use kfs_engines::error::{Context, Result, bail};
 use kfs_sys::socket::Channel;
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -18,7 +18,7 @@ const NOTICE_INTERVAL: Duration = Duration::from_secs(2);
 pub fn ask(dir: &Path, deadline: Instant, mut on_wait: impl FnMut(&Report)) -> Result<bool> {
     while Instant::now() < deadline {
         match send(dir, &Ask::Flush).and_then(|channel| receive(&channel, dir, deadline, &mut on_wait)) {
-            Ok(verdict) => return verdict.map(|()| true).map_err(|why| anyhow!(why)),
+            Ok(verdict) => return verdict.map(|()| true).map_err(Into::into),
             Err(error) => match error.kind() {
                 ErrorKind::NotFound | ErrorKind::ConnectionRefused => return Ok(false),
                 ErrorKind::WouldBlock | ErrorKind::TimedOut => break,

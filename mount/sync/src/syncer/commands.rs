@@ -4,7 +4,7 @@ use super::Syncer;
 use crate::model::RelPath;
 use crate::status::commands::Backlog;
 use crate::status::path::{Evidence, PathStatus};
-use anyhow::Result;
+use kfs_engines::error::Result;
 
 impl Syncer<'_> {
     pub(super) fn serve_commands(&mut self) {

@@ -3,14 +3,12 @@
 use super::Syncer;
 use crate::apply::Executor;
 use crate::apply::journal::Journal;
-use crate::apply::transfers::InBackground;
 use crate::local::conflict;
 use crate::model::{Busy, Items, Node, RelPath, Scope, Side, Sides};
 use crate::plan::{Action, Plan, Step};
 use crate::state::Update;
 use crate::status::{List, Phase};
-use anyhow::Result;
-use kfs_engines::remote::RemoteError;
+use kfs_engines::error::{self, Result};
 use kfs_engines::report::Work;
 use kfs_engines::transfer::is_large;
 use std::cell::RefCell;
@@ -50,8 +48,8 @@ impl Syncer<'_> {
             ledger.prepare(batch, items)?;
             journal.begin_batch(disk, ledger.state.meta(), ledger.epoch());
             let done = |action: &Action, result: Result<Update>| match result {
-                Err(error) if error.is::<InBackground>() => retries.suspend(&action.path),
-                Err(error) if matches!(error.downcast_ref(), Some(RemoteError::HasMembers { .. })) => {
+                Err(error) if error.kind() == error::Kind::InBackground => retries.suspend(&action.path),
+                Err(error) if error.kind() == error::Kind::HasMembers => {
                     monitor.reporter.notice(format!("{error}"));
                     // Without a base, the empty directory counts as new, and returns with those above it.
                     ledger.add(disk, action, Update::Remove(action.path.clone()));
@@ -62,7 +60,7 @@ impl Syncer<'_> {
                     // Only a scan of both paths can repeat the guess. Any other would delete the old name.
                     if let Step::Rename { from, .. } = &action.step
                         && items[from].is_guessed_move
-                        && !error.is::<Busy>()
+                        && !matches!(error.kind(), error::Kind::Busy(_))
                     {
                         survey.unfinished.add(from.clone(), action.path.clone());
                     }

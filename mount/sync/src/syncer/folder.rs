@@ -2,8 +2,8 @@
 
 use crate::model::{LOCK_FILE, STAGING_DIR, STATE_DIR, STATE_FILE, host};
 use crate::status::{self, Monitor};
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Result, bail, ensure};
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

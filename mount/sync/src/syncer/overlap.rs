@@ -3,8 +3,8 @@
 use crate::local::{Disk, Walk};
 use crate::model::{RelPath, STATE_DIR};
 use crate::state::Pairing;
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::remote::{Remote, RemoteError, join};
 use proto::{Ino, Name};
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ pub async fn check(home: &Remote, dir: &Path, pairing: &Pairing, is_new: bool) -
         let other = match Pairing::load(other_dir) {
             Ok(Some(other)) => other,
             // The pairing of another user's folder is never readable.
-            Err(error) if is_new && !error.is::<std::io::Error>() => return Err(error),
+            Err(error) if is_new && !error.kind().is_local() => return Err(error),
             _ => continue,
         };
         let mut folders = [(dir, pairing), (other_dir, &other)];

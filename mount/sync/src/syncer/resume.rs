@@ -2,8 +2,8 @@
 
 use crate::model::RelPath;
 use crate::state::{Note, State};
-use anyhow::Result;
 use bytes::Bytes;
+use kfs_engines::error::Result;
 use kfs_engines::remote::bookmark::{Bookmark, CatchUp};
 use kfs_engines::remote::session::Session;
 use proto::Epoch;

@@ -12,9 +12,8 @@ use crate::scan::markers;
 use crate::state::{Identity, Merge, Pairing, State};
 use crate::status::{self, Monitor};
 use crate::{Options, Request};
-use anyhow::{Context, Result, ensure};
-use kfs_base::consent::ADD_YES;
 use kfs_base::escape::shown;
+use kfs_engines::error::{Context, Hint, Result, ensure, message};
 use kfs_engines::remote::place::{Place, SHARED, is_shared_copy};
 use kfs_engines::remote::{Remote, join, names, umask};
 use kfs_engines::transfer::attributes::{local_mode, remote_mode};
@@ -85,7 +84,11 @@ pub async fn prepare<'a>(
         if args.dry_run {
             monitor.reporter.notice(format!("a real run needs consent: {effect}"));
         } else {
-            monitor.reporter.confirm(effect, ADD_YES).await.context("nothing was changed")?;
+            monitor
+                .reporter
+                .confirm(effect, Hint::Consent { alternative: None })
+                .await
+                .context("nothing was changed")?;
         }
     }
     if !args.dry_run && args.init.is_some() && root.is_none() {
@@ -203,7 +206,7 @@ async fn match_privacy(dir: &Path, pairing: &Pairing, remote: &Remote, root: &At
     let (here, there) = (closed(local_mode(dir, real)?), closed(remote_mode(root)));
     if there & !here != 0 && direction != Direction::SendOnly {
         modes::chmod(&disk::open(dir)?, real & !(there & !here)).map_err(|error| {
-            anyhow::anyhow!(
+            message!(
                 "cannot make {} as private as the remote directory: {error}; pair a folder that you own",
                 shown(dir)
             )

@@ -67,7 +67,7 @@ pub fn simulate_alone<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + S
 }
 
 /// Passes a client without latency, a distant one and a scratch directory.
-pub fn with_cluster(test: impl AsyncFnOnce(&Remote, &Remote, &Path) -> Result<()> + Send) {
+pub fn with_cluster(test: impl AsyncFnOnce(&Remote, &Remote, &Path) -> kfs_engines::error::Result<()> + Send) {
     let run = async |dir: &Path| {
         let cluster = Cluster::from_template(dir).await?;
         let link = Link::new(Arc::clone(&cluster.log), Gate::default(), ROUND_TRIP_MS / 2);

@@ -53,7 +53,7 @@ pub async fn populate(alice: &Remote, state_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
+pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> kfs_engines::error::Result<()> {
     let ((dir, name), uploader, flow) = (tree.parent(path).await?, uploader(tree), Flow::new(Rate::default()));
     let target = Target {
         dir,

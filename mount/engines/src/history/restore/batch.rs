@@ -2,13 +2,13 @@
 
 use super::restorer::{Restorer, is_fatal};
 use super::{Mode, Target};
+use crate::error::Result;
 use crate::history::original::qualify;
 use crate::history::when::version_id;
 use crate::job::plan::{Action, removals};
 use crate::job::{Check, Job, Node, Place, Removal, Source, Step, Top};
 use crate::remote::{self, Child, Tree, pipeline};
 use crate::report::Failures;
-use anyhow::Result;
 use kfs_base::escape::shown;
 use proto::message::{Attr, Mark};
 use proto::{Ino, Name};

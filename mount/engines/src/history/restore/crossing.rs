@@ -6,9 +6,9 @@
 //! sees from it that the destination is its own copy. It completes that copy, but replaces nothing in it.
 
 use super::{Batch, Entry, Mode, Target};
+use crate::error::{Context, Result, ensure};
 use crate::remote::session::SessionError;
 use crate::remote::{self, Destination, MOVE_XATTR_PREFIX, Move, RemoteError};
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use proto::chunk::ValuePurpose;
 use proto::message::{Extension, FileKind, Op, Refusal, Upload, XattrHow};

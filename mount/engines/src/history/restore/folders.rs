@@ -5,11 +5,11 @@
 //! if not, its old path gets a private copy.
 
 use super::{Batch, Mode, Source, Target, hold, top_entry};
+use crate::error::{self, Context, Result, ensure};
 use crate::history::compare::find;
 use crate::history::emptying;
 use crate::job::Step;
 use crate::remote::{Entry, Tree, names, pipeline};
-use anyhow::{Context, Result, ensure};
 use kfs_base::escape::shown;
 use proto::NamespaceId;
 use proto::message::{AttrChange, FileKind, Mark, Op, RenameHow, ShareInfo, Upload, View};
@@ -102,7 +102,7 @@ pub async fn prepare(target: Target<'_>, path: &OsStr, source: &Source, mode: Mo
         };
         let source = entry.map(|entry| source_for(entry, &tree, shares)).transpose()?;
         let undo = hold::take(&tree.session, source.as_ref(), mode).await.with_context(|| shown(path))?;
-        anyhow::Ok(Some(Part { path: path.to_owned(), live: tree, source, arrival: arrivals.get(key).cloned(), undo }))
+        error::ok(Some(Part { path: path.to_owned(), live: tree, source, arrival: arrivals.get(key).cloned(), undo }))
     };
     let paths = BTreeSet::from_iter(old.keys().chain(now.keys()));
     let mut parts = Vec::from_iter(pipeline(paths.into_iter().map(&find_part)).await?.into_iter().flatten());

@@ -1,8 +1,8 @@
 //! Protects a restore's source and undo state from expiry, before the restore changes anything.
 
 use super::{Mode, Source};
+use crate::error::{Result, bail};
 use crate::remote::session::{Session, SessionError};
-use anyhow::{Result, bail};
 use proto::message::{FileKind, HistoryRequest, Mark, Op, Refusal, SessionOp};
 
 /// Holds the source, if there is one, and the current tree against expiry. Returns the mark of the current tree.

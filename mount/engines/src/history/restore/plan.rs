@@ -1,11 +1,11 @@
 //! Lists what a restore would change.
 
 use super::{Mode, Source};
+use crate::error::Result;
 use crate::history::compare::{Pair, find};
 use crate::job::plan::{Action, Policy};
 use crate::remote::{Child, Tree};
 use crate::report::Reporter;
-use anyhow::Result;
 use proto::message::When;
 use std::ffi::OsStr;
 

@@ -7,12 +7,12 @@
 //! Each namespace has its own chunks and keys, so a source in another one is copied.
 
 use super::{Leftovers, Target};
+use crate::error::{Context, Error, Hint, Kind, Result, ensure, message};
 use crate::history::compare::{permissions, public_sources, remote, same_content, spare_internal};
 use crate::job::plan::Attributes;
 use crate::job::{Carrier, Copied, Extra, Fate, Node, Place, Selection, Source, Step};
 use crate::remote::session::SessionError;
-use crate::remote::{Advised, Entry, RemoteError, Tree, disarmed};
-use anyhow::{Context, Error, Result, anyhow, ensure};
+use crate::remote::{Entry, RemoteError, Tree, disarmed};
 use indicatif::ProgressBar;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
@@ -266,26 +266,18 @@ impl<'a> Restorer<'a> {
 
 /// Whether all other entries of the restore would fail too.
 pub fn is_fatal(error: &Error) -> bool {
-    matches!(
-        error.downcast_ref(),
-        Some(
-            RemoteError::Expired { .. }
-                | RemoteError::NotPermitted { .. }
-                | RemoteError::Refused { refusal: Refusal::NoSpace, .. }
-        )
-    )
+    matches!(error.kind(), Kind::Expired | Kind::Refused(Refusal::NotPermitted | Refusal::NoSpace))
 }
 
 /// Words a conflict on one entry.
 pub fn explain(error: Error) -> Error {
-    match error.downcast_ref::<Advised>().map_or(&error, |advised| &advised.error).downcast_ref() {
-        Some(
-            RemoteError::NotFound { path }
-            | RemoteError::Changed { path }
-            | RemoteError::Refused { path, refusal: Refusal::Conflict | Refusal::Exists | Refusal::NotEmpty },
-        ) => anyhow!("skipped {path}: it changed during the restore"),
-        Some(RemoteError::Refused { path, refusal: Refusal::IsDirectory }) => {
-            anyhow!("skipped {path}: it is now a directory; move that away, or use --delete")
+    let Some(path) = error.path() else { return error };
+    match error.kind() {
+        Kind::NotFound | Kind::Changed | Kind::Refused(Refusal::Conflict | Refusal::Exists | Refusal::NotEmpty) => {
+            message!("skipped {path}: it changed during the restore")
+        }
+        Kind::Refused(Refusal::IsDirectory) => {
+            message!("skipped {path}: it is now a directory").with_hint(Hint::ReplaceDirectory)
         }
         _ => error,
     }

@@ -1,11 +1,11 @@
 //! Finds the place at which a restore starts, and recreates its missing parents.
 
 use super::{Entry, Source};
+use crate::error::{Result, ensure};
 use crate::history::deleted::Directory;
 use crate::remote::place::{is_link_target, may_link_to_share};
 use crate::remote::session::SessionError;
 use crate::remote::{Fetch, RemoteError, Tree, disarmed, names, new_inode, no_directory, path_of, pipeline};
-use anyhow::{Result, ensure};
 use kfs_base::escape::shown;
 use proto::message::{Attr, FileKind, NewInode, Op, Refusal, Upload, View};
 use proto::{Ino, Name};

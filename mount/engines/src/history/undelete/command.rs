@@ -4,13 +4,13 @@ use super::order::{Argument, parents_first};
 use super::turn::Turn;
 use super::{find_source, refill, refuse_below_deleted_folder, remaining};
 use crate::arguments::in_order;
+use crate::error::{self, Context, Hint, Result};
 use crate::history::before_sharing::{OriginalFolder, PUBLISHES, list_published};
 use crate::history::original;
 use crate::history::restore::{self, Mode, Source, Target};
 use crate::history::when::version_id;
 use crate::remote::{Tree, pipeline};
 use crate::report::Failures;
-use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use kfs_base::escape::{quoted, shown};
 use proto::NamespaceId;
@@ -45,7 +45,7 @@ pub async fn run(
     let find_missing = async |argument: &Argument| {
         let path = &paths[argument.index];
         let exists = matches!(async { home.live.enter(path).await?.find(path).await }.await, Ok(Some(_)));
-        anyhow::Ok((!exists).then_some(argument.index))
+        error::ok((!exists).then_some(argument.index))
     };
     let missing = &pipeline(arguments.iter().filter(|argument| argument.is_nested).map(&find_missing)).await?;
     let missing = &BTreeSet::from_iter(missing.iter().flatten());
@@ -125,8 +125,8 @@ impl Job<'_> {
         }
         list_published(live, path, &source, reporter).await?;
         let version = original::qualify(version_id(&source.mark), true);
-        let remedy = format!("to confirm that, run `kfs restore {} --at {version}`", quoted(path));
-        reporter.confirm(PUBLISHES.to_owned(), &remedy).await.context("nothing was restored")?;
+        let remedy = Hint::ConsentBy(format!("kfs restore {} --at {version}", quoted(path)));
+        reporter.confirm(PUBLISHES.to_owned(), remedy).await.context("nothing was restored")?;
         Ok(Some(source))
     }
 
@@ -153,7 +153,7 @@ impl Job<'_> {
                 list_published(live, &path, &source, reporter).await?;
                 sources.push((path, source));
             }
-            if reporter.confirm(PUBLISHES.to_owned(), "name each one").await.is_err() {
+            if reporter.confirm(PUBLISHES.to_owned(), Hint::Consent { alternative: None }).await.is_err() {
                 reporter.notice(skipped);
                 return Ok(());
             }

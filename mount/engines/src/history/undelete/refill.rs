@@ -1,12 +1,12 @@
 //! `kfs undelete -r`: brings back every deleted name below a directory, except those that would damage current data.
 
 use super::{source_of, unfinished};
+use crate::error::Result;
 use crate::history::deleted::{Contents, Directory, is_stale_journal};
 use crate::history::restore::{Batch, Entry, Mode, Source, Target, folders};
 use crate::remote::place::lookup;
 use crate::remote::{Tree, Visited, child, gather, names, pipeline};
 use crate::report::Work;
-use anyhow::Result;
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::message::{FileKind, Version};

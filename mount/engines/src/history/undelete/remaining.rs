@@ -2,6 +2,7 @@
 //!
 //! History cannot tell the first part of a removal that paused from a deletion on purpose, so the user decides.
 
+use crate::error::{self, Context, Result};
 use crate::history::before_sharing::OriginalFolder;
 use crate::history::deleted::{Contents, Directory};
 use crate::history::original::qualify;
@@ -9,7 +10,6 @@ use crate::history::restore::Target;
 use crate::history::when::describe;
 use crate::remote::{Tree, Visited, child, names, walk};
 use crate::report::Work;
-use anyhow::{Context, Result};
 use kfs_base::escape::{quoted, shown};
 use proto::Time;
 use proto::message::Mark;
@@ -56,7 +56,7 @@ impl Remaining {
         let visit = |dir: Directory| async move {
             let Contents { current, former, subdirectories, folders } = dir.contents(live).await?;
             let output = Some((dir.path, former.deleted(&current), folders));
-            anyhow::Ok(Visited { output, children: subdirectories })
+            error::ok(Visited { output, children: subdirectories })
         };
         let mut shared = Vec::new();
         let progress = home.reporter.progress(Work::Entries("searching"));

@@ -1,7 +1,7 @@
 //! Keeps the notices, questions and progress bars of concurrent paths in the order of those paths.
 
+use crate::error::{Error, Hint, Result};
 use crate::report::{Reporter, Work};
-use anyhow::{Error, Result};
 use futures_util::future::BoxFuture;
 use indicatif::ProgressBar;
 use kfs_base::mutex::lock;
@@ -48,12 +48,11 @@ impl Reporter for Turn<'_> {
         }
     }
 
-    fn confirm(&self, effect: String, remedy: &str) -> BoxFuture<'_, Result<()>> {
-        let remedy = remedy.to_owned();
+    fn confirm(&self, effect: String, remedy: Hint) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             self.finished.subscribe().wait_for(|finished| *finished == self.index).await?;
             self.flush();
-            self.reporter.confirm(effect, &remedy).await
+            self.reporter.confirm(effect, remedy).await
         })
     }
 

@@ -1,6 +1,7 @@
 //! Reads and copies the content and the attributes of files in the remote tree.
 
 use super::{ExtentPage, Tree};
+use crate::error::Result;
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, files_in_flight};
 use futures_util::future::OptionFuture;
@@ -33,8 +34,8 @@ impl Tree {
         &self,
         path: &OsStr,
         attr: &Attr,
-        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
+        mut sink: impl FnMut(u64, &[u8]) -> Result<()>,
+    ) -> Result<()> {
         let mut next = Some(0);
         let mut reader = self.session.reader(DOWNLOADS_IN_FLIGHT..=DOWNLOADS_IN_FLIGHT);
         while let Some(from) = next {

@@ -3,9 +3,9 @@
 //! An error does not say which namespace refused, so the text covers each one that the command has opened.
 
 use super::Tree;
+use crate::error::{Error, Kind};
 use crate::remote::place::path_of;
-use crate::remote::session::{Session, SessionError};
-use crate::remote::{Advised, RemoteError};
+use crate::remote::session::Session;
 use indicatif::BinaryBytes;
 use kfs_client::reply::Statfs;
 use proto::message::{Op, Refusal, Resource, ShareInfo, View};
@@ -17,19 +17,15 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Tree {
     /// Call this on the home, before closing its shares. Other errors pass unchanged, without a request.
-    pub async fn explain_refusal(&self, error: anyhow::Error) -> anyhow::Error {
-        let refusal = match (error.downcast_ref::<RemoteError>(), error.downcast_ref::<SessionError>()) {
-            (Some(RemoteError::NotPermitted { .. }), _) => Refusal::NotPermitted,
-            (Some(RemoteError::Refused { refusal, .. }), _) | (_, Some(SessionError::Refused(refusal))) => *refusal,
-            _ => return error,
-        };
-        let advice = match refusal {
-            Refusal::QuotaExceeded => tokio::time::timeout(TIMEOUT, self.quota_advice()).await,
-            Refusal::NotPermitted => tokio::time::timeout(TIMEOUT, self.access_advice()).await,
+    pub async fn explain_refusal(&self, error: Error) -> Error {
+        let advice = match error.kind() {
+            _ if error.has_advice() => return error,
+            Kind::Refused(Refusal::QuotaExceeded) => tokio::time::timeout(TIMEOUT, self.quota_advice()).await,
+            Kind::Refused(Refusal::NotPermitted) => tokio::time::timeout(TIMEOUT, self.access_advice()).await,
             _ => return error,
         };
         match advice {
-            Ok(Some(advice)) => Advised::wrap(error, advice),
+            Ok(Some(advice)) => error.with_advice(advice),
             _ => error,
         }
     }

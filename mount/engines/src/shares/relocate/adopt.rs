@@ -4,6 +4,7 @@
 //! command can be killed and run again. The server guards only a share's first move, so this compares listings.
 
 use super::{Folder, MAX_PASSES, begin, new_link, read_share, remove_original, remove_spare_link};
+use crate::error::{Context, Hint, Result, bail, ensure};
 use crate::history::when::version_id;
 use crate::remote::place::{lookup, path_of};
 use crate::remote::{Tree, moved_name};
@@ -12,7 +13,6 @@ use crate::shares::fill::Fill;
 use crate::shares::folder;
 use crate::shares::inventory::Inventory;
 use crate::shares::{privacy, writers};
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::{quoted, shown};
 use proto::message::{AttrChange, Delete, FileKind, NewInode, Op, RenameHow, SessionOp, ShareInfo, Upload};
 use proto::{Ino, Position, Time};
@@ -86,7 +86,8 @@ async fn confirm_deletions(old: &Inventory, folder: &Folder<'_>, reporter: &dyn 
         deleted.len(),
         shown(first.path)
     );
-    reporter.confirm(loss, "copy them from the share first, or add --yes").await.context("nothing was changed")
+    let remedy = Hint::Consent { alternative: Some("copy them from the share first") };
+    reporter.confirm(loss, remedy).await.context("nothing was changed")
 }
 
 /// Returns false, and leaves the folder in place, if it has changed since it was listed.

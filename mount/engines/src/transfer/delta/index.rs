@@ -4,9 +4,9 @@
 
 use super::layout::Layout;
 use super::signature::{Chunking, Signature};
+use crate::error::Result;
 use crate::remote::session::Session;
 use crate::transfer::extents::ExtentId;
-use anyhow::Result;
 use proto::chunk::{SealedValue, ValuePurpose};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;

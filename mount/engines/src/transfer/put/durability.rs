@@ -3,8 +3,8 @@
 //! The client tracks only its own requests. A file can also reference chunks that a killed process has left in Kafka,
 //! so this asks about all of its chunks. Concurrent files share the queries.
 
+use crate::error::{Result, bail, ensure};
 use crate::remote::session::SessionError;
-use anyhow::{Result, bail, ensure};
 use kfs_client::{Client, Request};
 use proto::Epoch;
 use proto::chunk::ChunkName;

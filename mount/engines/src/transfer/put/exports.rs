@@ -3,7 +3,7 @@
 //! NFSv3 has no open files, so no lease shows such a writer. Directories are compared by their place in their
 //! filesystem, because servers often export a bind mount.
 
-use anyhow::{Result, bail};
+use crate::error::{Hint, Result, bail, message};
 use kfs_base::escape::shown;
 use kfs_sys::mountinfo::{self, MountEntry};
 use std::path::{Path, PathBuf};
@@ -35,11 +35,10 @@ impl Exports {
         if !self.writable.is_empty()
             && let Some(export) = self.containing(&dir.canonicalize()?)
         {
-            bail!(
-                "this machine exports {} by NFS, so kfs cannot tell whether a client is still writing; have clients \
-                 write under an excluded name and rename, then add --allow-nfs-export",
-                shown(export)
-            );
+            let export = shown(export);
+            let unknown =
+                message!("this machine exports {export} by NFS, so kfs cannot tell whether a client is still writing");
+            bail!(unknown.with_hint(Hint::AllowNfsExport));
         }
         Ok(())
     }
@@ -124,7 +123,7 @@ mod tests {
         std::os::unix::fs::symlink(&outbox, &link).unwrap();
         let writable = vec![Export { path: outbox, crosses_mounts: false }];
         let exports = Exports { writable, mounts: mountinfo::read().unwrap() };
-        assert!(exports.check(&link).unwrap_err().to_string().contains("--allow-nfs-export"));
+        assert_eq!(exports.check(&link).unwrap_err().hint(), Some(&Hint::AllowNfsExport));
         exports.check(dir.path()).unwrap();
     }
 }

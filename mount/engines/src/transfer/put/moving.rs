@@ -9,14 +9,14 @@ use super::exports::Exports;
 use super::order::Order;
 use super::source::{self, Source};
 use super::{changed, expected, key_of};
+use crate::error::{self, Context, Error, Hint, Result, bail, ensure, message};
 use crate::job::plan::Action;
 use crate::job::{self, Change, Copied, Effect, Job, Node, Step};
-use crate::remote::{RemoteError, Tree, is_connection_failure};
+use crate::remote::Tree;
 use crate::transfer::download::Download;
 use crate::transfer::run::Transfer;
 use crate::transfer::upload::{LocalSource, Overwrite, Target};
 use crate::transfer::{STANDARD, age_of, dir_of, with_path};
-use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use indicatif::ProgressBar;
 use kfs_base::escape::shown;
 use proto::chunk::ChunkName;
@@ -47,7 +47,10 @@ pub struct Mover {
 
 impl Mover {
     pub(crate) fn new(sources: &[OsString], min_age: Duration, transfer: &Transfer<'_>) -> Result<Mover> {
-        ensure!(sources.iter().all(|source| source != STANDARD), "--move cannot delete standard input; omit it");
+        ensure!(
+            sources.iter().all(|source| source != STANDARD),
+            message!("standard input cannot be deleted").with_hint(Hint::UploadWithoutMoving)
+        );
         let (dirs, files): (Vec<&Path>, Vec<&Path>) = sources.iter().map(Path::new).partition(|path| path.is_dir());
         let exports = if transfer.options.allow_nfs_export { Exports::default() } else { Exports::read()? };
         for dir in dirs {
@@ -124,20 +127,20 @@ impl Mover {
                 if let Err(error) = fs::remove_dir(dir)
                     && !matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound)
                 {
-                    job.failures.add(Error::new(error).context(format!("cannot delete {}", shown(dir))));
+                    job.failures.add(Error::from(error).context(format!("cannot delete {}", shown(dir))));
                 }
             }
         }
         if let count @ 1.. = self.young.get() {
             job.reporter
-                .notice(format!("kept {count} file{} younger than --min-age", if count == 1 { "" } else { "s" }));
+                .notice(format!("kept {count} file{} younger than the minimum age", if count == 1 { "" } else { "s" }));
         }
     }
 
     pub(crate) fn explain(error: Error) -> Error {
-        match error.downcast_ref() {
-            Some(RemoteError::Refused { refusal: Refusal::Exists, path }) => {
-                anyhow!("{path} exists and differs, and may be an earlier part of its source; rename one to keep both")
+        match (error.kind(), error.path()) {
+            (error::Kind::Refused(Refusal::Exists), Some(path)) => {
+                message!("{path} exists and differs, and may be an earlier part of its source; rename one to keep both")
             }
             _ => error,
         }
@@ -147,7 +150,7 @@ impl Mover {
         let source = &step.input().path;
         if let Some(blocker) = self.order.borrow().blocker(&step.path) {
             let reason = format!("the newest file goes last, and {} has not arrived", shown(blocker));
-            bail!("{}: {reason}; fix that path, or skip it with --exclude", unmovable(source));
+            bail!(message!("{}: {reason}", unmovable(source)).with_hint(Hint::ExcludePath));
         }
         let result = self.upload_and_delete(put, step, progress).await;
         // An overlapping run may have delivered the file.
@@ -157,10 +160,10 @@ impl Mover {
         }
         let Err(error) = result else { return result };
         let error = with_path(step.path.as_os_str(), error);
-        let reason = match error.downcast_ref() {
-            _ if is_connection_failure(&error) => return Err(error),
-            _ if is_gone => anyhow!("another program has moved or deleted it"),
-            Some(RemoteError::Refused { refusal: Refusal::Exists | Refusal::Conflict, .. }) => changed(&step.path),
+        let reason = match error.kind() {
+            _ if error.kind().is_connection_failure() => return Err(error),
+            _ if is_gone => message!("another program has moved or deleted it"),
+            error::Kind::Refused(Refusal::Exists | Refusal::Conflict) => changed(&step.path),
             _ => error,
         };
         Err(reason.context(unmovable(source)))
@@ -207,7 +210,7 @@ impl Mover {
             source.check(blocks.digest())?;
             uploader.publish(uploaded, &target).await?;
             if old.is_some() {
-                put.job.reporter.notice(format!("replaced {}; -n keeps existing files", shown(path)));
+                put.job.reporter.advise(format!("replaced {}", shown(path)), Hint::KeepExistingFiles);
             }
             chunks
         };

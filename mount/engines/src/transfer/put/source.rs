@@ -5,12 +5,12 @@
 //! other program uses, and checked there. If a kill leaves it under that name, the next run renames it back.
 
 use super::blocks::Blocks;
+use crate::error::{Context, Hint, Result, bail, ensure, message};
 use crate::job::mtime_of;
 use crate::report::Reporter;
 use crate::transfer::dir_of;
 use crate::transfer::own_files::STATE_DIR;
 use crate::transfer::writers::{fcntl, take_lease};
-use anyhow::{Context, Result, bail, ensure};
 use kfs_base::escape::shown;
 use rustix::fs::{Access, AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
@@ -48,7 +48,7 @@ pub struct Source<'a> {
 impl<'a> Source<'a> {
     /// Fails if the file could not be deleted safely, so that it is not uploaded again by every run.
     pub async fn open(path: &'a Path, listed: &'a Metadata) -> Result<Source<'a>> {
-        ensure!(fs::symlink_metadata(path)?.is_file(), "--move takes only regular files");
+        ensure!(fs::symlink_metadata(path)?.is_file(), "only regular files can be moved");
         check_directory(dir_of(path))?;
         let writable = rustix::fs::accessat(CWD, dir_of(path), Access::WRITE_OK, AtFlags::EACCESS);
         writable.context("its directory is not writable")?;
@@ -93,7 +93,8 @@ impl<'a> Source<'a> {
 pub fn check_directory(dir: &Path) -> Result<()> {
     ensure!(
         !SHARED_FILESYSTEMS.contains(&(rustix::fs::statfs(dir)?.f_type as u32)),
-        "kfs cannot tell who writes on a network or FUSE filesystem; upload without --move, or use mv in a kfs mount"
+        message!("kfs cannot tell who writes on a network or FUSE filesystem, and a kfs mount has mv")
+            .with_hint(Hint::UploadWithoutMoving)
     );
     ensure!(
         !dir.canonicalize()?.ancestors().any(|above| above.join(STATE_DIR).join("pairing").exists()),
@@ -163,7 +164,7 @@ impl<'a> Lease<'a> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 bail!("cannot tell whether {BUSY}; run the command as its owner, or with CAP_LEASE")
             }
-            Err(error) => bail!("cannot tell whether {BUSY}: {error}; upload without --move"),
+            Err(error) => bail!(message!("cannot tell whether {BUSY}: {error}").with_hint(Hint::UploadWithoutMoving)),
         }
     }
 

@@ -4,10 +4,10 @@
 //! with more extents than one write takes is appended in parts.
 
 use super::{Inherit, Overwrite, Target, TemporaryFile, Uploaded, Uploader};
+use crate::error::{Context, Kind, Result, ensure};
 use crate::remote::ExtentPage;
 use crate::remote::session::SessionError;
 use crate::transfer::extents::end_of;
-use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kfs_client::Request;
 use kfs_client::content::inline_piece;
@@ -32,11 +32,7 @@ impl Uploader {
         if let (Uploaded::Buffered(plain), Overwrite::Only(Expected::Inode { ino, .. })) = (&uploaded, target.overwrite)
         {
             match self.append_small(plain, ino).await {
-                Err(error)
-                    if matches!(
-                        error.downcast_ref(),
-                        Some(SessionError::Refused(Refusal::Conflict | Refusal::Stale))
-                    ) => {}
+                Err(error) if matches!(error.kind(), Kind::Refused(Refusal::Conflict | Refusal::Stale)) => {}
                 appended => return appended,
             }
         }

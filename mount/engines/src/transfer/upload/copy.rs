@@ -3,12 +3,12 @@
 
 use super::requests::Requests;
 use super::{Target, TemporaryFile, Uploader};
+use crate::error::{self, Result, ensure};
 use crate::remote::Entry;
 use crate::remote::session::{Session, SessionError};
-use anyhow::{Result, ensure};
+use crate::transfer::download::overwritten;
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use kfs_base::escape::shown;
 use proto::message::{Attr, AttrChange, Guard, NewContent, Range, Refusal, Unchanged};
 use proto::{Ino, Position};
 
@@ -51,7 +51,7 @@ impl Uploader {
                 return Ok((attr, None));
             }
             let size = Box::pin(requests.copy_extents(source, attr.ino, progress)).await?;
-            anyhow::Ok((attr, Some(size)))
+            error::ok((attr, Some(size)))
         };
         match fill.await {
             Ok((attr, size)) => {
@@ -86,11 +86,7 @@ impl Requests {
         let assumes = self.assumptions(Vec::new());
         loop {
             let page = tree.extents(path, attr.ino, from).await?;
-            ensure!(
-                *version.get_or_insert(page.attr.version) == page.attr.version,
-                "{} changed during the copy; try again when nothing writes to it, or use `--at now`",
-                shown(path)
-            );
+            ensure!(*version.get_or_insert(page.attr.version) == page.attr.version, overwritten(path, "copy"));
             let (size, next) = (page.attr.size, page.next);
             tree.copy_page((page, &content), (&session, ino), &assumes, None, progress).await?;
             let Some(next) = next else { return Ok(size) };

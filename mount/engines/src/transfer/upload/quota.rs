@@ -4,9 +4,9 @@
 //! began after the upload did. Concurrent uploads share measurements.
 
 use super::requests::Requests;
+use crate::error::{Result, bail};
 use crate::remote::session::SessionError;
 use crate::transfer::extents::{is_zero, next_data};
-use anyhow::{Result, bail};
 use kfs_client::reply::{Reserved, Statfs};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Refusal, Resource, SessionOp, View};

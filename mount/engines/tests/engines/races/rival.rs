@@ -2,7 +2,7 @@
 
 use super::model::{Content, State};
 use crate::users::replace;
-use anyhow::Result;
+use kfs_engines::error::Result;
 use kfs_engines::remote::Remote;
 use kfs_support::random::Random;
 use proto::Time;

@@ -10,8 +10,8 @@ use super::queue::{Context, Transfer};
 use super::{has_several_blocks, partial_dir, signatures};
 use crate::local::{Disk, Staged, hash_blocks, stat};
 use crate::model::{Busy, Content, Hash, Node, RelPath, Sketch, Stamp, hash};
-use anyhow::{Result, ensure};
 use kfs_client::Client;
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::job::only_mtime;
 use kfs_engines::remote::Tree;
 use kfs_engines::transfer::delta::{Extent, Layout, Locator, Signature, is_eligible};
@@ -21,7 +21,7 @@ use kfs_engines::transfer::partial::Partial;
 use kfs_engines::transfer::{ResumeKey, is_large};
 use proto::message::{Attr, FileKind, StoredExtent};
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl Transfer for Fetching {
             }
             Err(error) => {
                 // The disk may be full.
-                if error.is::<io::Error>() {
+                if error.kind().is_local() {
                     partial.remove();
                 }
                 Err(error)

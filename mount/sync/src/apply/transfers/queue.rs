@@ -4,8 +4,8 @@ use super::growth::Growth;
 use crate::events::Events;
 use crate::local::Disk;
 use crate::model::{Node, RelPath, Scope, host};
-use anyhow::{Result, bail};
 use indicatif::ProgressBar;
+use kfs_engines::error::{self, Error, Result, bail};
 use kfs_engines::remote::files_in_flight;
 use kfs_engines::transfer::flow::{Allowance, Flow, Rate};
 use kfs_engines::transfer::{ResumeKey, is_large};
@@ -67,9 +67,9 @@ pub enum Subject {
 }
 
 /// Not a failure: a later round completes the action.
-#[derive(Debug, thiserror::Error)]
-#[error("its transfer continues in the background")]
-pub struct InBackground;
+fn in_background() -> Error {
+    Error::new(error::Kind::InBackground, "its transfer continues in the background")
+}
 
 pub struct Queue<T: Transfer> {
     shared: Arc<Shared>,
@@ -135,7 +135,7 @@ impl<T: Transfer> Queue<T> {
         }
     }
 
-    /// For a large file, this fails with [`InBackground`] until its transfer has ended.
+    /// For a large file, this fails with [`in_background`] until its transfer has ended.
     pub async fn get(&self, order: Order<'_>, new: impl AsyncFnOnce() -> Result<T>) -> Result<T::Output> {
         let Order { path, size, disk, progress, .. } = order;
         let output = if let Some(result) = self.poll(&order) {
@@ -145,7 +145,7 @@ impl<T: Transfer> Queue<T> {
             let mut transfer = new().await?;
             if is_large(size) {
                 self.spawn(&order, transfer, delay);
-                bail!(InBackground);
+                bail!(in_background());
             }
             transfer.prepare(self.flow()).await?;
             let _slot = self.shared.small_slots.acquire().await?;
@@ -202,7 +202,7 @@ impl<T: Transfer> Queue<T> {
             return None;
         }
         job.is_wanted = true;
-        let Ok(finished) = job.finished.try_recv() else { return Some(Err(InBackground.into())) };
+        let Ok(finished) = job.finished.try_recv() else { return Some(Err(in_background())) };
         job.duration = Some(finished.duration);
         Some(finished.result)
     }

@@ -7,7 +7,7 @@ use super::signatures;
 use crate::local::disk;
 use crate::local::git::Index;
 use crate::model::{Busy, Content, Node, RelPath, Sketch};
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::transfer::ResumeKey;
 use kfs_engines::transfer::upload::{Block, LocalSource, Target, Uploaded, Uploader};
 use proto::Ino;

@@ -4,10 +4,10 @@ use super::index::{CachedStat, Index};
 use super::{MAX_LINK_BYTES, repository};
 use crate::local::disk::{self, Disk};
 use crate::model::{DOT_GIT, RelPath, host};
-use anyhow::{Context, Result};
 use gix_config::file::{Metadata, includes, init};
 use gix_config::path::interpolate;
 use gix_config::{File, Source};
+use kfs_engines::error::{Context, Error, Result};
 use proto::message::Change;
 use std::cell::OnceCell;
 use std::os::unix::ffi::OsStrExt;
@@ -87,7 +87,8 @@ impl Repository {
             let file = dir.join(source.storage_location(variable)?);
             file.is_file().then(|| Metadata::from(source).at(file))
         });
-        let mut config = File::from_paths_metadata(files, init::Options::default())?.unwrap_or_default();
+        let mut config =
+            File::from_paths_metadata(files, init::Options::default()).map_err(Error::wrap)?.unwrap_or_default();
         let head = read_line(&self.own_dir.join("HEAD"));
         let branch_name = head.as_deref().and_then(|head| head.strip_prefix("ref: ")?.try_into().ok());
         let conditions = includes::conditional::Context {
@@ -98,13 +99,16 @@ impl Repository {
         };
         let paths = interpolate::Context { home_dir: home.as_deref(), ..Default::default() };
         let includes = includes::Options::follow(paths, conditions);
-        config.resolve_includes(init::Options { includes, ..Default::default() })?;
+        config.resolve_includes(init::Options { includes, ..Default::default() }).map_err(Error::wrap)?;
         let global_ignore_file = match config.path("core.excludesFile") {
             None => user_dir.map(|dir| dir.join("git/ignore")),
             Some(path) if path.is_empty() => None,
-            Some(path) => Some(self.top.join(path.interpolate(paths)?)),
+            Some(path) => Some(self.top.join(path.interpolate(paths).map_err(Error::wrap)?)),
         };
-        Ok(Config { global_ignore_file, ignores_case: config.boolean("core.ignoreCase")?.unwrap_or(false) })
+        Ok(Config {
+            global_ignore_file,
+            ignores_case: config.boolean("core.ignoreCase").map_err(Error::wrap)?.unwrap_or(false),
+        })
     }
 
     pub fn index(&self) -> Option<&Index> {

@@ -1,9 +1,9 @@
 //! Parses the lines of ignore files, and matches paths against them.
 
 use super::{RuleKind, Syntax};
-use anyhow::{Result, ensure};
 use gix_ignore::glob::pattern::Case;
 use gix_ignore::glob::{Pattern, wildmatch};
+use kfs_engines::error::{Result, ensure};
 use unicode_normalization::UnicodeNormalization;
 
 const UTF_8_BOM: &[u8] = "\u{feff}".as_bytes();

@@ -6,8 +6,8 @@
 use crate::model::{Items, RelPath, Side};
 use crate::plan::{Action, Step};
 use crate::remote::Namespaces;
-use anyhow::Result;
 use kfs_client::reply::Xattrs;
+use kfs_engines::error::Result;
 use kfs_engines::remote::Tree;
 use proto::Ino;
 use proto::chunk::ValuePurpose;

@@ -11,7 +11,7 @@ use crate::local::{conflict, disk};
 use crate::model::{Base, Content, FileId, Item, Node, RelPath, Side, Sides, Stamp, hash};
 use crate::plan::{Action, Step};
 use crate::state::Update;
-use anyhow::{Context, Result, ensure};
+use kfs_engines::error::{Context, Result, ensure};
 use stashes::Stashes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Permissions;

@@ -7,7 +7,7 @@ use crate::events::Departure;
 use crate::local::conflict::is_conflict_copy;
 use crate::local::hash_blocks;
 use crate::model::{Items, Node, RelPath, Side, Sketch, is_routine};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 

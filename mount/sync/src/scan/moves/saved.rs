@@ -6,7 +6,7 @@
 use crate::model::{FileId, Items, Node, RelPath, Side};
 use crate::remote::Namespaces;
 use crate::state::Snapshot;
-use anyhow::Result;
+use kfs_engines::error::Result;
 use proto::Ino;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,7 @@ use crate::model::{Facts, Item, Items, RelPath, Scope, Side, Verdict, decide};
 use crate::plan::Plan;
 use crate::privacy::pauses;
 use crate::state::{Note, State, Stored, Update};
-use anyhow::Result;
+use kfs_engines::error::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub struct Unfinished {

@@ -4,7 +4,7 @@
 
 use crate::local::disk::hash_hole;
 use crate::model::{Busy, Hash, Node, hash};
-use anyhow::{Result, ensure};
+use kfs_engines::error::{Result, ensure};
 use kfs_engines::transfer::{is_large, read_chunk};
 use proto::chunk::CHUNK_BYTES;
 use std::fs::File;
@@ -99,7 +99,7 @@ mod tests {
             Ok(reader.finish()?.1.len())
         };
         assert_eq!(blocks_after_writes_at(&[SIZE]).unwrap(), 1 + SIZE as usize / CHUNK_BYTES);
-        assert!(blocks_after_writes_at(&[SIZE / 2, SIZE]).unwrap_err().is::<Busy>());
+        assert!(matches!(blocks_after_writes_at(&[SIZE / 2, SIZE]).unwrap_err().kind(), error::Kind::Busy(_)));
     }
 
     #[test]
@@ -118,6 +118,6 @@ mod tests {
         };
         assert_eq!(size_after_writes_at(&[]).unwrap(), SIZE);
         assert_eq!(size_after_writes_at(&[SIZE]).unwrap(), SIZE + 1);
-        assert!(size_after_writes_at(&[0, SIZE]).unwrap_err().is::<Busy>());
+        assert!(matches!(size_after_writes_at(&[0, SIZE]).unwrap_err().kind(), error::Kind::Busy(_)));
     }
 }

@@ -3,7 +3,7 @@
 use super::{Merge, STASH, has_changed, line};
 use crate::local::git::reflog;
 use crate::model::{RelPath, Side};
-use anyhow::Result;
+use kfs_engines::error::Result;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stashes {
