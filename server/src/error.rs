@@ -1,8 +1,8 @@
 //! Why a server does not start, or stops. Each is one line for the operator.
 
-use crate::storage::data_error::{DataError, fix_for_full_disk};
-use crate::storage::disk::verified::REPAIR;
+use crate::storage::data_error::DataError;
 use crate::storage::packs::PackError;
+use crate::storage::reason::{Cause, Reason};
 use crate::storage::store::StoreError;
 use kfs_machine::effect::{NotApplied, short};
 use proto::log::{LogError, Topic};
@@ -14,9 +14,9 @@ pub enum ServerError {
     #[error(transparent)]
     Data(#[from] Arc<DataError>),
     /// The metadata store has failed. Requests stay in Kafka until the server restarts.
-    #[error("{}", with_fix(.0))]
+    #[error("{}", with_fix(.0, &.0.reason))]
     Store(StoreError),
-    #[error("{}", with_fix(.0))]
+    #[error("{}", with_fix(.0, &.0.reason()))]
     Packs(PackError),
     #[error(transparent)]
     Log(#[from] LogError),
@@ -147,12 +147,12 @@ impl From<DataError> for ServerError {
     }
 }
 
-fn with_fix(error: &impl ToString) -> String {
+fn with_fix(error: &impl ToString, reason: &Reason) -> String {
     let error = error.to_string();
-    if error.ends_with(REPAIR) {
+    if reason.cause == Cause::Damage {
         return error;
     }
-    let fix = fix_for_full_disk(&error).unwrap_or("fix the cause");
+    let fix = reason.fix().unwrap_or("fix the cause");
     format!("{error}; the server stopped and requests remain in Kafka; {fix} and restart kfs-server")
 }
 

@@ -5,6 +5,7 @@ pub mod data;
 pub(crate) mod data_error;
 pub mod disk;
 pub mod packs;
+pub mod reason;
 pub(crate) mod s3;
 pub mod store;
 pub(crate) mod unreadable;

@@ -26,6 +26,7 @@ pub use crate::storage::data_error::DataError;
 
 use crate::storage::data_error::{FORMAT, REPAIR_IDENTITY};
 use crate::storage::packs;
+use crate::storage::reason::Reason;
 use crate::storage::s3;
 use crate::storage::s3::{Bucket, Location, S3Error};
 use crate::text::unhex;
@@ -198,7 +199,7 @@ fn ensure_private(file: &Path) -> Result<(), DataError> {
         "its filesystem gives files the mode {mode:o}, so other users could read the key. Mount it with umask=077 \
          (exFAT) or file_mode=0600,dir_mode=0700 (SMB), or use another disk"
     );
-    Err(DataError::Io { tried: "write", path: file.into(), reason })
+    Err(DataError::Io { tried: "write", path: file.into(), reason: Reason::other(reason) })
 }
 
 /// Writes `server.toml`, which marks a new data directory as complete.
@@ -242,7 +243,8 @@ fn connect(
     server: ServerId,
     test: fn(&Bucket) -> Result<(), S3Error>,
 ) -> Result<Bucket, DataError> {
-    let unusable = |reason| DataError::Io { tried: "use", path: location.url.to_string().into(), reason };
+    let unusable =
+        |reason| DataError::Io { tried: "use", path: location.url.to_string().into(), reason: Reason::other(reason) };
     let bucket = Bucket::connect(location, server).map_err(|e| unusable(e.to_string()))?;
     test(&bucket).map_err(|e| match e.names_setting() {
         true => unusable(e.to_string()),
@@ -252,7 +254,7 @@ fn connect(
 }
 
 fn io(tried: &'static str, path: &Path, e: &std::io::Error) -> DataError {
-    DataError::Io { tried, path: path.into(), reason: e.to_string() }
+    DataError::Io { tried, path: path.into(), reason: Reason::of(e) }
 }
 
 impl Identity {
@@ -331,8 +333,10 @@ impl DataDir {
                 tried: "create",
                 path: dir.clone(),
                 reason: match dir.read_link() {
-                    Ok(target) => format!("it is a link to {target:?}, which is missing; mount that disk"),
-                    Err(_) => e.to_string(),
+                    Ok(target) => {
+                        Reason::other(format!("it is a link to {target:?}, which is missing; mount that disk"))
+                    }
+                    Err(_) => Reason::of(&e),
                 },
             })?;
         }
@@ -412,7 +416,7 @@ impl DataDir {
             return Ok(());
         }
         small_file::replace(&file, &file.with_extension("new"), format!("{}\n", epoch.0), Survives::Nothing)
-            .map_err(|e| DataError::Io { tried: "write", path: file, reason: e.to_string() })
+            .map_err(|e| DataError::Io { tried: "write", path: file, reason: Reason::of(&e) })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -444,7 +448,7 @@ impl DataDir {
 
 fn lock(path: &Path) -> Result<File, DataError> {
     let file = path.join("lock");
-    let io = |tried, e: std::io::Error| DataError::Io { tried, path: file.clone(), reason: e.to_string() };
+    let io = |tried, e: std::io::Error| DataError::Io { tried, path: file.clone(), reason: Reason::of(&e) };
     let mut options = OpenOptions::new();
     let mut lock = options
         .read(true)
@@ -475,7 +479,7 @@ fn write_new(path: &Path, text: &str) -> Result<(), DataError> {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     };
-    write().map_err(|e| DataError::Io { tried: "write", path: path.into(), reason: e.to_string() })
+    write().map_err(|e| DataError::Io { tried: "write", path: path.into(), reason: Reason::of(&e) })
 }
 
 fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> DataError {

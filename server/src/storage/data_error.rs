@@ -1,7 +1,7 @@
 //! The errors of a data directory, which the disk and the server report too.
 
+use crate::storage::reason::Reason;
 use proto::keys::{ClusterId, KeyFileError};
-use rustix::io::Errno;
 use std::path::PathBuf;
 
 /// The newest format of the directory. Format 2 adds the small layout and packs in a bucket.
@@ -13,8 +13,8 @@ pub(crate) const REPAIR_IDENTITY: &str = "copy cluster.key and recovery.pub from
 /// Why a data directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
-    #[error("cannot {tried} {path}: {reason}{}", fix_for_full_disk(.reason).map_or(String::new(), |fix| format!("; {fix}")))]
-    Io { tried: &'static str, path: PathBuf, reason: String },
+    #[error("cannot {tried} {path}: {reason}{}", .reason.fix().map_or(String::new(), |fix| format!("; {fix}")))]
+    Io { tried: &'static str, path: PathBuf, reason: Reason },
     #[error("{path} is initialised already; use it with `kfs-server run --data {path}`, or choose another directory")]
     Initialised { path: PathBuf },
     #[error("{path} is not empty; choose an empty or new directory")]
@@ -45,10 +45,4 @@ pub enum DataError {
     Damaged { path: PathBuf, reason: String },
     #[error(transparent)]
     Key(#[from] KeyFileError),
-}
-
-/// The remedy if an error reports a full disk. The storage libraries' errors arrive as text.
-pub(crate) fn fix_for_full_disk(error: &str) -> Option<&'static str> {
-    let is_full = [Errno::NOSPC, Errno::DQUOT].iter().any(|errno| error.contains(&errno.to_string()));
-    is_full.then_some("enlarge the disk or delete other programs' files from it (never kfs's own)")
 }

@@ -41,6 +41,7 @@ pub use state_copy::NeededChunks;
 pub(crate) use state_copy::SpareUploads;
 
 use crate::storage::disk::{Disk, Outlook, Wait};
+use crate::storage::reason::{Cause, Reason};
 use crate::storage::s3::Bucket;
 use crate::storage::unreadable::UnreadableFile;
 use buffers::{Buffers, IndexTask};
@@ -78,11 +79,11 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PackError {
     #[error("cannot {tried} the pack index {path}: {reason}")]
-    Index { tried: &'static str, path: String, reason: String },
+    Index { tried: &'static str, path: String, reason: Reason },
     #[error("the pack index {path} is damaged: {reason}; {}", crate::storage::disk::verified::REPAIR)]
     IndexDamaged { path: String, reason: String },
     #[error("cannot write the pack {pack} to {objects}: {reason}")]
-    Write { pack: u64, objects: String, reason: String },
+    Write { pack: u64, objects: String, reason: Reason },
     #[error("cannot read the pack {pack} from {objects}: {reason}")]
     Read { pack: u64, objects: String, reason: String },
     #[error("the pack {pack} in {objects} is damaged: the chunk {name} does not match its hash")]
@@ -90,6 +91,14 @@ pub enum PackError {
 }
 
 impl PackError {
+    pub(crate) fn reason(&self) -> Reason {
+        match self {
+            PackError::Index { reason, .. } | PackError::Write { reason, .. } => reason.clone(),
+            PackError::IndexDamaged { reason, .. } => Reason::new(Cause::Damage, reason),
+            PackError::Read { .. } | PackError::Damaged { .. } => Reason::other(self),
+        }
+    }
+
     /// Whether a single pack is unreadable or damaged. The disk still works then, because the index was readable.
     pub(crate) fn is_pack_unreadable(&self) -> bool {
         matches!(self, PackError::Read { .. } | PackError::Damaged { .. })
@@ -211,7 +220,7 @@ impl Packs {
         let writer = writer.transpose().map_err(|e| PackError::Index {
             tried: "start the writer of",
             path: dir.display().to_string(),
-            reason: e.to_string(),
+            reason: Reason::of(&e),
         })?;
         let packs = Packs { shared, writer, is_log_volatile: false, scrub_period: OnceLock::new() };
         // Buffered chunks are served unverified, so a damaged staged chunk must move to a pack first.

@@ -14,7 +14,6 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use failure::reports_no_space;
 pub(crate) use settings::{BucketUrl, Environment, Location};
 
 use bytes::Bytes;
@@ -66,13 +65,26 @@ type Store = Arc<dyn ObjectStore>;
 
 /// Why the settings are unusable, or a request has failed for good.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct S3Error(String);
+#[error("{text}")]
+pub(crate) struct S3Error {
+    text: String,
+    names_setting: bool,
+    lacks_space: bool,
+}
 
 impl S3Error {
+    fn new(text: String) -> S3Error {
+        S3Error { text, names_setting: false, lacks_space: false }
+    }
+
+    /// Whether the store has refused for its quota or its size.
+    pub fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
     /// Whether the text already names the variable that fixes the failure.
     pub fn names_setting(&self) -> bool {
-        self.0.contains("; set AWS_")
+        self.names_setting
     }
 }
 
@@ -324,16 +336,19 @@ impl From<Error> for S3Error {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");
         }
-        if text.contains("with Object Lock parameters") {
-            text += "; set AWS_CHECKSUM_ALGORITHM=sha256";
-        }
-        if text.contains("status code: 501") && text.contains("PUT") {
-            text += "; set AWS_CONDITIONAL_PUT=disabled if the store does not support If-None-Match";
-        }
+        let lacks_space = failure::reports_no_space(&text);
+        let setting = if text.contains("with Object Lock parameters") {
+            Some("; set AWS_CHECKSUM_ALGORITHM=sha256")
+        } else if text.contains("status code: 501") && text.contains("PUT") {
+            Some("; set AWS_CONDITIONAL_PUT=disabled if the store does not support If-None-Match")
+        } else {
+            None
+        };
+        text.extend(setting);
         if text.contains(ARCHIVED) {
             text += "; the object is archived, so restore it in the object store first";
         }
-        S3Error(escape_controls(&text))
+        S3Error { text: escape_controls(&text), names_setting: setting.is_some(), lacks_space }
     }
 }
 
@@ -363,14 +378,17 @@ async fn list(store: Store, after: Option<Path>) -> Result<(Vec<Path>, bool), Er
 }
 
 fn conflict() -> S3Error {
-    S3Error("it exists with other content; is a copy of this data directory in use?".into())
+    S3Error::new("it exists with other content; is a copy of this data directory in use?".into())
 }
 
 /// Creates an object unless it exists. Returns whether it now has this content.
 async fn create(store: Store, path: Path, payload: PutPayload) -> Result<bool, Error> {
     match store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
         // An earlier attempt may have succeeded without its reply arriving.
-        Err(Error::AlreadyExists { .. }) => Ok(get(store, path, None).await? == Bytes::from(payload)),
+        Err(Error::AlreadyExists { .. }) => match get(store, path, None).await {
+            Err(Error::NotFound { .. }) => Err(Error::Generic { store: "S3", source: failure::Contended.into() }),
+            stored => Ok(stored? == Bytes::from(payload)),
+        },
         // The operator has set AWS_CONDITIONAL_PUT=disabled.
         Err(Error::NotImplemented { .. }) => store.put(&path, payload).await.map(|_| true),
         result => result.map(|_| true),

@@ -14,6 +14,7 @@ pub mod state_copy;
 
 use crate::storage::disk::Disk;
 use crate::storage::disk::verified::{REPAIR, is_damage};
+use crate::storage::reason::{Cause, Reason};
 use kfs_machine::kv::Kv;
 use overlay::{Gaps, Overlay, merge};
 use proto::Epoch;
@@ -39,7 +40,7 @@ const BACKGROUND_DROP_BYTES: usize = 1 << 20;
 pub struct StoreError {
     tried: &'static str,
     path: PathBuf,
-    reason: String,
+    pub(crate) reason: Reason,
 }
 
 /// A checkpoint's log position, and the part of the state that is not in rows.
@@ -338,14 +339,15 @@ impl DatabaseFile {
 
     fn database_error(&self, tried: &'static str, error: &redb::Error) -> StoreError {
         let found = self.disk.databases.damage().filter(|(path, _)| *path == self.path).map(|(_, reason)| reason);
-        match found.or(is_damage(error).then(|| error.to_string())) {
-            Some(reason) => self.error(tried, &format!("the file is damaged ({reason}); {REPAIR}")),
-            None => self.error(tried, error),
-        }
+        let reason = match found.or(is_damage(error).then(|| error.to_string())) {
+            Some(reason) => Reason::new(Cause::Damage, format!("the file is damaged ({reason}); {REPAIR}")),
+            None => Reason::of(error),
+        };
+        StoreError { tried, path: self.path.clone(), reason }
     }
 
     fn error(&self, tried: &'static str, reason: &dyn std::fmt::Display) -> StoreError {
-        StoreError { tried, path: self.path.clone(), reason: reason.to_string() }
+        StoreError { tried, path: self.path.clone(), reason: Reason::other(reason) }
     }
 }
 

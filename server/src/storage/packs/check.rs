@@ -5,6 +5,7 @@ use super::index::{ChunkLocation, Index};
 use super::objects::Objects;
 use super::{PackError, pack_number, pack_path};
 use crate::storage::disk::{Disk, Wait};
+use crate::storage::reason::Reason;
 use crate::storage::s3::Bucket;
 use kfs_machine::check::Violations;
 use proto::chunk::ChunkName;
@@ -64,7 +65,7 @@ pub(crate) fn check_with_bucket(
         let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(|e| PackError::Index {
             tried: "start a runtime to read",
             path: dir.display().to_string(),
-            reason: e.to_string(),
+            reason: Reason::of(&e),
         })?;
         check(Wait::On(runtime.handle().clone()))
     };

@@ -18,6 +18,7 @@ use super::buffers::{IndexUpdates, IngestPosition};
 use super::state_copy::ListedChunk;
 use crate::storage::disk::Disk;
 use crate::storage::disk::verified::is_damage;
+use crate::storage::reason::Reason;
 use crate::text::panic_reason;
 use bytes::Bytes;
 use keys::{freed_key, fresh_key, next_session, requests_at, requests_key, split_fresh};
@@ -123,7 +124,7 @@ impl Index {
             Some(other) if other != cluster => Err(PackError::Index {
                 tried: "use",
                 path: index.path.display().to_string(),
-                reason: "it belongs to another cluster (another cluster.key)".into(),
+                reason: Reason::other("it belongs to another cluster (another cluster.key)"),
             }),
             _ => Ok(index),
         }
@@ -646,7 +647,7 @@ impl Index {
     }
 
     pub fn error(&self, tried: &'static str, reason: &dyn std::fmt::Display) -> PackError {
-        PackError::Index { tried, path: self.path.display().to_string(), reason: reason.to_string() }
+        PackError::Index { tried, path: self.path.display().to_string(), reason: Reason::other(reason) }
     }
 }
 
@@ -668,10 +669,9 @@ fn guarded<T>(path: &Path, tried: &'static str, work: impl FnOnce() -> Result<T,
         Ok(Err(error)) => error,
         Err(panic) => return Err(PackError::IndexDamaged { path: path(), reason: panic_reason(&*panic) }),
     };
-    let reason = error.to_string();
     Err(match is_damage(&error) {
-        true => PackError::IndexDamaged { path: path(), reason },
-        false => PackError::Index { tried, path: path(), reason },
+        true => PackError::IndexDamaged { path: path(), reason: error.to_string() },
+        false => PackError::Index { tried, path: path(), reason: Reason::of(&error) },
     })
 }
 

@@ -4,7 +4,7 @@
 //! content in the index, and further uploads wait in Kafka once the buffer is full.
 
 use super::{PackError, WRITE_TIMEOUT};
-use crate::storage::s3::reports_no_space;
+use crate::storage::reason::Cause;
 use kfs_base::mutex::lock;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Uploads {
     pub fn refused(&self, error: &PackError) {
         let (mut state, now) = (lock(&self.0), Instant::now());
         let is_retry = state.retry_at.replace(now + RETRY_INTERVAL).is_some();
-        state.is_out_of_space = is_retry && reports_no_space(&error.to_string());
+        state.is_out_of_space = is_retry && error.reason().cause == Cause::FullBucket;
         if state.logged.is_none_or(|logged| now >= logged + LOG_INTERVAL) {
             state.logged = Some(now);
             tracing::error!(

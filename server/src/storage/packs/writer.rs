@@ -3,6 +3,7 @@
 use super::buffers::{Buffer, Buffers, IndexTask, IndexUpdates, Job, JobKind};
 use super::index::{ChunkLocation, NewPack};
 use super::{PackError, Shared, pack_path};
+use crate::storage::reason::Reason;
 use crate::storage::s3::Upload;
 use crate::text::panic_reason;
 use bytes::Bytes;
@@ -185,12 +186,12 @@ impl Shared {
         // written has the same number and is replaced.
         let payload: PutPayload = parts.into_iter().collect();
         let upload =
-            self.objects.put(&pack_path(pack), payload).await.map_err(|error| self.write_error(pack, &error))?;
+            self.objects.put(&pack_path(pack), payload).await.map_err(|error| self.write_error(pack, &*error))?;
         Ok((NewPack { pack, locations }, upload))
     }
 
-    fn write_error(&self, pack: u64, reason: &dyn std::fmt::Display) -> PackError {
-        PackError::Write { pack, objects: self.objects.to_string(), reason: reason.to_string() }
+    fn write_error(&self, pack: u64, error: &(dyn std::error::Error + 'static)) -> PackError {
+        PackError::Write { pack, objects: self.objects.to_string(), reason: Reason::of(error) }
     }
 
     /// Deletes the files of obsolete packs. A failure only wastes space, and the next call retries it.

@@ -15,6 +15,11 @@ pub(super) enum Failure {
     Other,
 }
 
+/// Amazon refuses an upload with 409 while another one of that name runs. object_store reports that the object exists.
+#[derive(Debug, thiserror::Error)]
+#[error("another upload of this object was in progress")]
+pub(super) struct Contended;
+
 impl Failure {
     pub fn of(error: &Error) -> Failure {
         // Parse the error's text, because the library's type with the status and the body is private.
@@ -40,13 +45,13 @@ impl Failure {
             Some(HttpErrorKind::Timeout) => Failure::Overload,
             Some(HttpErrorKind::Connect) => Failure::Other,
             Some(_) => Failure::Fault,
-            None if error.is::<tokio::time::error::Elapsed>() => Failure::Overload,
+            None if error.is::<tokio::time::error::Elapsed>() || error.is::<Contended>() => Failure::Overload,
             None => error.source().map_or(Failure::Other, Failure::of_transport),
         }
     }
 }
 
 /// Whether the text of a refusal names a quota or full storage.
-pub(crate) fn reports_no_space(error: &str) -> bool {
+pub(super) fn reports_no_space(error: &str) -> bool {
     error.contains("QuotaExceeded</Code>") || error.contains("status code: 507")
 }

@@ -45,7 +45,7 @@ impl Bucket {
         };
         let version = self.retry_transient(read).await.map_err(failed("read"))?;
         if !self.list(Some("probe".into())).await.map_err(failed("list"))?.contains(path) {
-            return Err(S3Error("a listing omits a new object; kfs needs a strongly consistent store".into()));
+            return Err(S3Error::new("a listing omits a new object; kfs needs a strongly consistent store".into()));
         }
         let overwrites = self.retry_transient(|store| can_overwrite(store, path.clone())).await;
         let overwrites = overwrites.map_err(failed("upload"))?;
@@ -64,5 +64,5 @@ async fn can_overwrite(store: Store, path: Path) -> Result<bool, Error> {
 }
 
 fn failed(operation: &'static str) -> impl Fn(S3Error) -> S3Error {
-    move |error| S3Error(format!("cannot {operation} objects: {error}"))
+    move |error| S3Error { text: format!("cannot {operation} objects: {error}"), ..error }
 }

@@ -68,13 +68,13 @@ impl Environment {
             let Ok(key) = name.to_ascii_lowercase().parse() else { continue };
             // The library panics on a value that is invalid in a header.
             if value.contains(char::is_control) && name != "AWS_PROXY_CA_CERTIFICATE" {
-                return Err(S3Error(format!("{name} contains a line break or another control character")));
+                return Err(S3Error::new(format!("{name} contains a line break or another control character")));
             }
             builder = builder.with_config(key, value);
         }
         if let Some(region) = self.first(&REGIONS).or(location.region.as_ref()) {
             if !is_name(region) {
-                return Err(S3Error(format!("{region:?} is not a region such as eu-west-1")));
+                return Err(S3Error::new(format!("{region:?} is not a region such as eu-west-1")));
             }
             builder = builder.with_region(region);
         }
@@ -93,7 +93,7 @@ impl Environment {
         match KEYS.map(|name| self.0.contains_key(name)) {
             [true, true] => Ok(()),
             [false, false] if has_opted_in => Ok(()),
-            _ => Err(S3Error(format!(
+            _ => Err(S3Error::new(format!(
                 "credentials are missing; set both {id} and {secret}, or set only {INSTANCE_CREDENTIALS}=1 to use \
                  this machine's IAM role"
             ))),
@@ -109,7 +109,7 @@ impl Environment {
 fn parse_endpoint(text: &str) -> Result<Url, S3Error> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || ":/.-_[]".contains(c));
     let url = Url::parse(text).ok().filter(|url| is_plain && matches!(url.scheme(), "http" | "https"));
-    url.ok_or_else(|| S3Error("the endpoint is invalid; set AWS_ENDPOINT_URL to https://HOST[:PORT]".into()))
+    url.ok_or_else(|| S3Error::new("the endpoint is invalid; set AWS_ENDPOINT_URL to https://HOST[:PORT]".into()))
 }
 
 fn is_name(text: &str) -> bool {
@@ -127,9 +127,9 @@ impl FromStr for BucketUrl {
     type Err = S3Error;
 
     fn from_str(text: &str) -> Result<BucketUrl, S3Error> {
-        let invalid = |reason: &str| S3Error(format!("{reason}; write s3://BUCKET/PREFIX"));
+        let invalid = |reason: &str| S3Error::new(format!("{reason}; write s3://BUCKET/PREFIX"));
         if text.len() > MAX_URL_BYTES {
-            return Err(S3Error(format!("the URL is longer than {MAX_URL_BYTES} bytes")));
+            return Err(S3Error::new(format!("the URL is longer than {MAX_URL_BYTES} bytes")));
         }
         let rest = text.strip_prefix("s3://").ok_or_else(|| invalid("only S3 is supported"))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));

@@ -33,6 +33,18 @@ async fn a_throttled_object_is_an_outage_although_the_marker_is_readable() {
 }
 
 #[tokio::test]
+async fn an_upload_that_conflicts_with_an_unfinished_one_is_repeated() {
+    let mock = MockS3::start();
+    let bucket = mock.bucket();
+    let path = Path::from("1.pack");
+    bucket.initialise().await.unwrap();
+    bucket.retry_for(Duration::MAX);
+    mock.state().failing = Some(("PUT", 409, "ConditionalRequestConflict"));
+    let (offered, ()) = tokio::join!(bucket.offer(&path, "content".into()), recover_once_logged(&mock, &bucket));
+    assert!(matches!(offered, Ok(Upload::Stored)));
+}
+
+#[tokio::test]
 async fn startup_waits_through_server_errors() {
     let mock = MockS3::start();
     let bucket = mock.bucket();

@@ -172,6 +172,6 @@ impl StoreWriter {
             write.commit()?;
             Ok(())
         };
-        commit().map_err(|e| self.file.error("write a snapshot to", &e))
+        commit().map_err(|e| self.file.database_error("write a snapshot to", &e))
     }
 }
