@@ -263,7 +263,7 @@ impl View {
 
     /// A broker or proxy can send its clients back to the configured addresses (KIP-1102).
     fn follow_redirection(&self, error: &KafkaError) {
-        // librdkafka's own recovery is off; see `native::supervised_config`.
+        // librdkafka's own recovery is off; see `native::open`.
         if error.rdkafka_error_code() == Some(RDKafkaErrorCode::RebootstrapRequired)
             && self.topology().redirect(Instant::now())
         {

@@ -47,6 +47,8 @@ impl ClientKind for AdminClient<Callbacks> {
     }
 }
 
+const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
+
 /// The operations on a client of any kind. None of them blocks.
 pub(crate) trait Native: Send + Sync + 'static {
     fn callbacks(&self) -> &Callbacks;
@@ -111,12 +113,7 @@ pub(crate) fn supervised_config(
 ) -> ClientConfig {
     let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
     let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
-    let mut config = client::config(settings, &[&setup, defaults].concat(), fixed);
-    // librdkafka would bootstrap beside each reconnection, and so double the connections to an overloaded broker.
-    if can_track_sockets(&config) && config.get("metadata.recovery.strategy").is_none() {
-        config.set("metadata.recovery.strategy", "none");
-    }
-    config
+    client::config(settings, &[&setup, defaults].concat(), fixed)
 }
 
 pub(crate) fn can_track_sockets(config: &ClientConfig) -> bool {
@@ -150,6 +147,12 @@ where
     if !can_track_sockets(&config) {
         return client::open(config.set("bootstrap.servers", addresses.join(",")), context);
     }
+    // librdkafka would bootstrap beside each reconnection, and so double the connections to an overloaded broker.
+    if config.get(RECOVERY_STRATEGY).is_none() {
+        config.set(RECOVERY_STRATEGY, "none");
+    }
+    // A new bootstrap drops each broker that was added by its id, which can leave the client without any.
+    let id = if config.get(RECOVERY_STRATEGY) == Some("none") { id } else { None };
     context.as_ref().sockets.start_tracking();
     let opened: T = client::open(config.remove("bootstrap.servers"), context)?;
     let client = opened.base();

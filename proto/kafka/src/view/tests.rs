@@ -122,6 +122,25 @@ fn a_saved_id_saves_the_second_connection_and_a_wrong_one_fails_nothing() {
 }
 
 #[test]
+fn a_client_with_a_saved_id_survives_the_restart_of_its_only_broker() {
+    for strategy in [None, Some("rebootstrap")] {
+        let brokers = MockCluster::new(1).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut settings =
+            KafkaSettings::new(brokers.bootstrap_servers(), "t").with_broker_cache(&dir.path().join("ids"));
+        settings.properties.extend(strategy.map(|it| ("metadata.recovery.strategy".into(), it.into())));
+        saved::store(&settings, "any".into(), [(1, settings.brokers.clone())].into());
+        let admin = cluster::Cluster::new(settings).admin().unwrap();
+        let fetch = |timeout| admin.inner().fetch_metadata(None, timeout).map(drop);
+        fetch(TEST_TIMEOUT).unwrap();
+        without_children(|| brokers.broker_down(1)).unwrap();
+        fetch(Duration::from_secs(1)).unwrap_err();
+        brokers.broker_up(1).unwrap();
+        fetch(TEST_TIMEOUT).unwrap();
+    }
+}
+
+#[test]
 fn a_redirection_keeps_queued_records_except_aborted_ones() {
     let (brokers, settings) = start();
     let log = KafkaLog::connect(settings).unwrap();
