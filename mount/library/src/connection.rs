@@ -1,5 +1,7 @@
 //! The runtime and the sessions that a handle shares with its streams.
 
+use super::appends::Appends;
+use super::uploads::Uploads;
 use super::{Error, ErrorKind, Result};
 use crate::error::{error_at, located};
 use kfs_base::mutex::lock;
@@ -27,6 +29,8 @@ pub struct Connection {
     login: Login,
     /// All uploads share them, because each takes the temporary files that it does not know for leftovers.
     pub uploaders: Uploaders,
+    pub uploads: Uploads,
+    pub appends: Appends,
     pub crossings: Crossings,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
@@ -51,7 +55,7 @@ pub struct Namespace {
     pub flow: Flow,
 }
 
-/// The thread that transfers a stream between its owner's calls. Dropping it waits for the thread.
+/// The thread that downloads a stream between its owner's calls. Dropping it waits for the thread.
 pub struct Transfer {
     thread: Option<JoinHandle<Result<()>>>,
     result: Result<()>,
@@ -72,6 +76,8 @@ impl Connection {
                 Handles::One => Uploaders::default(),
                 Handles::Many => Uploaders::tagged(format!("{:.16}-", SessionId::random().to_string())),
             },
+            uploads: Uploads::new(runtime.handle().clone())?,
+            appends: Appends::default(),
             crossings: Crossings::default(),
             namespaces: Mutex::default(),
             logout: Once::new(),
@@ -88,14 +94,19 @@ impl Connection {
 
     /// Runs `work` on the caller's thread, and adds `path` to errors that have no path.
     pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> engines::Result<T>) -> Result<T> {
-        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::of(&located(path, error)) {
+        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| self.explain(path, error))
+    }
+
+    /// Converts the error of a call on `path`. It may block for a request.
+    pub fn explain(&self, path: &OsStr, error: engines::Error) -> Error {
+        match Error::of(&located(path, error)) {
             // A share has its own session. If the home's login still works, only the access to that share has ended.
             error if error.kind() == ErrorKind::LoginRefused && self.check_login().is_ok() => {
                 let kind = Kind::Refused(Refusal::NotPermitted);
                 Error::of(&error_at(path, kind, "you no longer have access to this share; ask its owner"))
             }
             error => error,
-        })
+        }
     }
 
     /// A receiver that is notified when the handle closes. The logout then waits until the receiver is dropped.

@@ -218,6 +218,23 @@ mod tests {
         public_kind(error.into().kind())
     }
 
+    /// A test with real programs causes the other kinds.
+    #[test]
+    fn the_rare_kinds_have_their_codes_and_exceptions() {
+        for (kind, public, code, exception) in [
+            (Kind::Refused(Refusal::NoSpace), ErrorKind::StorageFull, 8, ("OSError", libc::ENOSPC)),
+            (Kind::Refused(Refusal::NotEmpty), ErrorKind::DirectoryNotEmpty, 1, ("OSError", libc::ENOTEMPTY)),
+            (Kind::Overwritten, ErrorKind::Changed, 1, ("FileChangedError", libc::ESTALE)),
+            (Kind::Call(Cause::Unreadable), ErrorKind::Unreadable, 1, ("OSError", libc::EIO)),
+            (Kind::Login(Cause::Incompatible), ErrorKind::Unsupported, 1, ("OSError", libc::ENOTSUP)),
+            (Kind::Lost, ErrorKind::Lost, 1, ("OSError", libc::EIO)),
+        ] {
+            let error = Error::of(&engines::Error::new(kind, "cause").context("call").with_advice("remedy"));
+            assert_eq!((error.kind(), present(public).code), (public, code));
+            assert_eq!(error.for_python(), (exception.0, exception.1, "call: cause; remedy"));
+        }
+    }
+
     #[test]
     fn only_transient_failures_are_unavailable() {
         let timeout = CallError::TimedOut { waited: std::time::Duration::ZERO };

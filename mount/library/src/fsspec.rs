@@ -3,7 +3,9 @@
 use super::writer::{Intent, Writer};
 use super::{ErrorKind, Kfs, Metadata, Result, View, new_path};
 use crate::error::{error_at, public_kind};
+use crate::view::split;
 use kfs_engines::error::{self as engines, Kind};
+use kfs_engines::remote::place::SHARED;
 use kfs_engines::remote::{Entry, Tree, child, names, path_of, umask};
 use kfs_engines::transfer::attributes::remote_mode;
 use proto::message::{AttrChange, FileKind, Op, Upload};
@@ -98,4 +100,13 @@ impl Kfs {
             namespace.durably(tree.call(path, Op::Upload(Upload::Setattr { ino: attr.ino, change }))).await
         })
     }
+}
+
+/// Users of object stores expect no directories. False for `/Shared`, where a real one would hide all later shares.
+pub(crate) async fn create_parent(home: &Tree, path: &OsStr) -> engines::Result<bool> {
+    let Some((dir, _)) = split(path).filter(|(dir, _)| Path::new(dir) != Path::new("/").join(SHARED)) else {
+        return Ok(false);
+    };
+    Box::pin(home.mkdir(&dir, true, 0o777 & !umask())).await?;
+    Ok(true)
 }

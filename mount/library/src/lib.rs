@@ -1,5 +1,6 @@
 //! The public handle: blocking calls by path, over the engines behind the `kfs` commands.
 
+mod appends;
 mod connection;
 mod error;
 mod exit;
@@ -8,6 +9,7 @@ mod fsspec;
 mod metadata;
 pub mod python;
 mod reader;
+mod uploads;
 mod view;
 mod watcher;
 mod writer;

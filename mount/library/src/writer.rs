@@ -1,17 +1,19 @@
 //! An upload as [`Write`]. Only an explicit end of its input publishes the file.
 
-use super::connection::{Connection, Namespace, Transfer};
-use super::{ErrorKind, Result};
+use super::Result;
+use super::appends::AppendedFile;
+use super::connection::{Connection, Namespace};
+use super::uploads::Upload;
 use crate::error::error_at;
 use indicatif::ProgressBar;
 use kfs_engines::error::{self as engines, Context, Kind, bail, ensure};
 use kfs_engines::remote::session::SessionError;
 use kfs_engines::remote::{Destination, Tree, means_directory, umask};
 use kfs_engines::transfer::flow::Allowance;
-use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target};
+use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Patch, Target};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, Expected, FileKind, Refusal};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,9 +37,22 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 #[must_use = "the file appears only after `commit`"]
 pub struct Writer {
     buffer: Vec<u8>,
-    /// Sends blocks to the upload; `None` commits. Must drop before `transfer`, because closing it ends that thread.
+    // The channels must drop before `upload`, because closing them ends it.
+    /// `None` ends the content.
     blocks: Sender<Option<Block>>,
-    transfer: Transfer,
+    /// These follow the content. `None` commits.
+    amendments: Sender<Option<Amendment>>,
+    has_ended: bool,
+    upload: Upload,
+    result: Option<Result<()>>,
+    path: OsString,
+    connection: Arc<Connection>,
+}
+
+/// A change of content that was written already.
+pub(crate) enum Amendment {
+    Patches(Vec<Patch>),
+    Truncate(u64),
 }
 
 /// What a commit does with a file that has the name already.
@@ -64,11 +79,20 @@ enum Binding {
 impl Writer {
     /// Publishes the file atomically, and returns when it is durable. Fails if any write has failed.
     pub fn commit(mut self) -> Result<()> {
-        if !self.buffer.is_empty() {
-            self.send_buffer()?;
+        self.amend(None)?;
+        self.wait()
+    }
+
+    /// Nothing can be written after this.
+    pub(crate) fn amend(&mut self, amendment: Option<Amendment>) -> Result<()> {
+        if !self.has_ended {
+            if !self.buffer.is_empty() {
+                self.send_buffer()?;
+            }
+            self.send(None)?;
+            self.has_ended = true;
         }
-        self.send(None)?;
-        self.transfer.wait()
+        self.amendments.blocking_send(amendment).or_else(|_| self.wait())
     }
 
     pub(super) fn start(connection: &Arc<Connection>, path: &OsStr, overwrite: Overwrite) -> Result<Writer> {
@@ -109,21 +133,37 @@ impl Writer {
                 );
                 target.overwrite = Overwrite::Only(Expected::of(old.as_ref()));
             }
-            Ok((connection.namespace(&place.tree), target, old.map_or(0, |old| old.size)))
-        })?;
-        let (connection, path, (blocks, input)) = (Arc::clone(connection), path.to_owned(), channel(1));
-        let closing = connection.closing();
-        let transfer = Transfer::start(move || {
-            let upload = Box::pin(upload(&namespace, &target, intent, input, closing));
-            let result = connection.run(&path, async |_| namespace.durably(upload).await);
-            if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
-                // Remove temporary files that a crash has left, so that they do not make a retry exceed the quota too.
+            let namespace = connection.namespace(&place.tree);
+            if let (Intent::Append, Some(old)) = (intent, &old) {
+                let guards = place.tree.guard(path, old.ino)?;
                 connection
-                    .run(&path, async |_| Ok(namespace.uploader.temporaries.sweep(target.dir, u64::MAX, &[]).await))?;
+                    .appends
+                    .remember(path, AppendedFile { namespace: Arc::clone(&namespace), ino: old.ino, guards });
+            }
+            Ok((namespace, target, old.map_or(0, |old| old.size)))
+        })?;
+        let (blocks, block_input) = Input::new(connection);
+        let (amendments, amendment_input) = Input::new(connection);
+        let upload = connection.uploads.start(async move || {
+            let upload = Box::pin(upload(&namespace, &target, intent, block_input, amendment_input));
+            let result = namespace.durably(upload).await;
+            if result.as_ref().is_err_and(|error| error.kind() == Kind::Refused(Refusal::QuotaExceeded)) {
+                // Remove temporary files that a crash has left, so that they do not make a retry exceed the quota too.
+                namespace.uploader.temporaries.sweep(target.dir, u64::MAX, &[]).await;
             }
             result
-        })?;
-        Ok((Writer { buffer: Vec::new(), blocks, transfer }, old_size))
+        });
+        let writer = Writer {
+            buffer: Vec::new(),
+            blocks,
+            amendments,
+            has_ended: false,
+            upload,
+            result: None,
+            path: path.to_owned(),
+            connection: Arc::clone(connection),
+        };
+        Ok((writer, old_size))
     }
 
     fn send_buffer(&mut self) -> Result<()> {
@@ -132,12 +172,21 @@ impl Writer {
     }
 
     fn send(&mut self, block: Option<Block>) -> Result<()> {
-        self.blocks.blocking_send(block).or_else(|_| self.transfer.wait())
+        self.blocks.blocking_send(block).or_else(|_| self.wait())
+    }
+
+    /// Every call returns the same result, so a retry cannot mistake a failure for the end.
+    fn wait(&mut self) -> Result<()> {
+        let finish = || self.upload.wait().map_err(|error| self.connection.explain(&self.path, error));
+        self.result.get_or_insert_with(finish).clone()
     }
 }
 
 impl Write for Writer {
     fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+        if self.has_ended {
+            return Err(io::Error::other("the file is being closed"));
+        }
         self.flush()?;
         let len = content.len().min(CHUNK_BYTES - self.buffer.len());
         self.buffer.extend_from_slice(&content[..len]);
@@ -150,7 +199,7 @@ impl Write for Writer {
     /// Reports whether the upload has failed so far.
     fn flush(&mut self) -> io::Result<()> {
         if self.blocks.is_closed() {
-            self.transfer.wait()?;
+            self.wait()?;
         }
         Ok(())
     }
@@ -178,22 +227,36 @@ pub(super) fn target_at(place: &Destination, path: &OsStr, mode: u32, overwrite:
     Ok(Target { dir: place.dir, name: place.name.clone(), mode, mtime: None, overwrite, inherit, guards })
 }
 
+/// What a writer sends to its upload.
+struct Input<T> {
+    items: Receiver<Option<T>>,
+    closing: watch::Receiver<()>,
+}
+
+impl<T> Input<T> {
+    fn new(connection: &Connection) -> (Sender<Option<T>>, Input<T>) {
+        let (sender, items) = channel(1);
+        (sender, Input { items, closing: connection.closing() })
+    }
+
+    async fn receive(&mut self) -> engines::Result<Option<T>> {
+        tokio::select! {
+            item = self.items.recv() => item.context("the writer was dropped"),
+            _ = self.closing.changed() => bail!("the handle was closed before the commit"),
+        }
+    }
+}
+
 async fn upload(
     namespace: &Namespace,
     target: &Target,
     intent: Intent,
-    mut input: Receiver<Option<Block>>,
-    mut closing: watch::Receiver<()>,
+    mut blocks: Input<Block>,
+    mut amendments: Input<Amendment>,
 ) -> engines::Result<Attr> {
     let Namespace { uploader, flow } = namespace;
-    let mut receive = async || {
-        tokio::select! {
-            block = input.recv() => block.context("the writer was dropped"),
-            _ = closing.changed() => bail!("the handle was closed before the commit"),
-        }
-    };
     let opened = Instant::now();
-    let first = receive().await?;
+    let first = blocks.receive().await?;
     // A log may have been rotated meanwhile, so a later append looks its name up again.
     let is_late = intent == Intent::Append && opened.elapsed() >= IDLE_TIMEOUT;
     let target = &Target { overwrite: if is_late { Overwrite::Always } else { target.overwrite }, ..target.clone() };
@@ -209,30 +272,40 @@ async fn upload(
     let next = async || {
         let block = match first.take() {
             Some(block) => block,
-            None if is_paused => receive().await?,
-            None => timeout(IDLE_TIMEOUT, receive()).await.unwrap_or(Ok(Some(Block::Pause)))?,
+            None if is_paused => blocks.receive().await?,
+            None => timeout(IDLE_TIMEOUT, blocks.receive()).await.unwrap_or(Ok(Some(Block::Pause)))?,
         };
         is_paused = matches!(block, Some(Block::Pause));
         engines::ok(block)
     };
-    store(namespace, target, intent, next, &allowance).await
+    store(namespace, target, intent, next, async || amendments.receive().await, &allowance).await
 }
 
-/// Uploads blocks until `next` returns `None`, and publishes them.
+/// Uploads blocks until `next` returns `None`, applies amendments likewise, and publishes the result.
 pub(super) async fn store(
     namespace: &Namespace,
     target: &Target,
     intent: Intent,
     next: impl AsyncFnMut() -> engines::Result<Option<Block>>,
+    mut next_amendment: impl AsyncFnMut() -> engines::Result<Option<Amendment>>,
     allowance: &Allowance<'_>,
 ) -> engines::Result<Attr> {
     let uploader = &namespace.uploader;
     let since = uploader.client.durability().mark();
     let sent = if intent == Intent::Append { &target.for_append() } else { target };
     // Without a resume key, a failure removes the temporary file.
-    let uploaded = uploader.send(sent, None, None, next, allowance, &ProgressBar::hidden()).await?;
-    // A file with a gap must not replace the old one.
-    if let Err(error) = namespace.ensure_no_loss(since) {
+    let mut uploaded = uploader.send(sent, None, None, next, allowance, &ProgressBar::hidden()).await?;
+    let complete = async {
+        while let Some(amendment) = next_amendment().await? {
+            match amendment {
+                Amendment::Patches(patches) => uploader.patch(&mut uploaded, target, &patches).await?,
+                Amendment::Truncate(size) => uploaded.truncate(size),
+            }
+        }
+        // A file with a gap must not replace the old one.
+        namespace.ensure_no_loss(since)
+    };
+    if let Err(error) = complete.await {
         drop(uploaded);
         uploader.temporaries.clean_up().await;
         bail!(error);

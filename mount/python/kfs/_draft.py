@@ -13,6 +13,8 @@ from typing import IO, Any
 
 from ._bulk import run_aside
 from ._child import Channel
+from ._patches import PatchedStream
+from ._tree import Tree
 
 _FRAME_BYTES = 1 << 20
 #: About the memory that a queued write takes besides its content.
@@ -20,30 +22,38 @@ _WRITE_OVERHEAD_BYTES = 64
 
 
 class Draft:
-    """Streams the content, or keeps it in a private temporary file, the spool, once its writer seeks or reads."""
+    """Streams the content. A file that is also read stays in a private temporary file, the spool, until its end."""
 
-    def __init__(self, channel: Channel, path: str, compress: Callable[..., Any] | None, start: int) -> None:
+    def __init__(self, channel: Channel, path: str, compress: Callable[..., Any] | None, start: int | None) -> None:
+        """`start` is None for an append that has not asked for the file's size."""
         self.login = channel.login
         self.path = path
         self.upload = _Upload(channel, path)
         self.is_written = False
         self.is_finished = False
         self._is_complete = False
-        self._position = start
+        self._start = start
+        self._written_bytes = 0
         self._is_compressing = False
         self._spool: IO[bytes] | None = None
+        self._patched: PatchedStream | None = None
         self._compressor = compress(self.upload, mode="w") if compress else None
 
     def tell(self) -> int:
-        return self._spool.tell() if self._spool else self._position
+        if seekable := self._spool or self._patched:
+            return seekable.tell()
+        if self._start is None:
+            old = Tree(self.login, None).lookup(self.path)
+            self._start = 0 if old is None else old["size"]
+        return self._start + self._written_bytes
 
     def write(self, view: memoryview) -> None:
         self._ensure_not_compressing()
         self.is_written = True
-        self._position += len(view)
+        self._written_bytes += len(view)
         try:
             self._is_compressing = self._compressor is not None
-            (self._spool or self._compressor or self.upload).write(view)
+            (self._spool or self._patched or self._compressor or self.upload).write(view)
         except BaseException as error:
             self.upload.cancel(error)
             raise
@@ -52,19 +62,22 @@ class Draft:
 
     @contextlib.contextmanager
     def spool(self) -> Iterator[IO[bytes]]:
-        """Any call on the spool may flush it, so its failure cancels the upload."""
-        if self._spool is None and (self._compressor is not None or self.upload.has_sent):
-            reason = "it is compressed, or its start is uploaded already"
-            raise io.UnsupportedOperation(f"{self.path}: cannot seek, because {reason}; open it with mode w+b")
-        try:
+        """Call this before the first write."""
+        with self._cancelling_on_failure():
             if self._spool is None:
                 self._spool = tempfile.TemporaryFile(prefix="kfs-")  # noqa: SIM115
-                self._spool.writelines(self.upload.take_unsent())
             yield self._spool
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                self.upload.cancel(error)
-            raise
+
+    @contextlib.contextmanager
+    def seekable(self) -> Iterator[IO[bytes] | PatchedStream]:
+        if self._compressor is not None:
+            raise io.UnsupportedOperation(f"{self.path}: cannot seek in a file that kfs compresses")
+        with self._cancelling_on_failure():
+            if self._spool is not None:
+                yield self._spool
+            else:
+                self._patched = self._patched or PatchedStream(self.upload)
+                yield self._patched
 
     def finish(self, publish: bool) -> None:
         """Uploads the rest. Without `publish`, a later call can still publish the file."""
@@ -78,6 +91,9 @@ class Draft:
                     with self._spool:
                         self._spool.seek(0)
                         shutil.copyfileobj(self._spool, self.upload, _FRAME_BYTES)
+                if self._patched is not None:
+                    with contextlib.closing(self._patched):
+                        self._send_patches(self._patched)
                 self._is_complete = True
             elif not self._is_complete and self.upload.failure is None:
                 raise RuntimeError(f"{self.path}: a signal handler has interrupted the closing of this file")
@@ -93,9 +109,28 @@ class Draft:
         with contextlib.suppress(OSError, ValueError):
             if self._compressor is not None:
                 self._compressor.close()
+        if self._patched is not None:
+            self._patched.close()
         if isinstance(self._spool, io.BufferedRandom):
             # A forked process must not flush its copy of the buffer into the parent's spool.
             self._spool.raw.close()
+
+    def _send_patches(self, patched: PatchedStream) -> None:
+        self.upload.finish(publish=False)
+        for places, contents in patched.batches():
+            self.upload.amend("patch", contents, places=places)
+        if patched.is_truncated:
+            self.upload.amend("truncate", b"", size=patched.size)
+
+    @contextlib.contextmanager
+    def _cancelling_on_failure(self) -> Iterator[None]:
+        """Any call on a temporary file may flush it, so its failure can leave a gap."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                self.upload.cancel(error)
+            raise
 
     def _ensure_not_compressing(self) -> None:
         if self._is_compressing:
@@ -117,7 +152,6 @@ class _Upload(io.RawIOBase):
         self._size = 0
         self._sending = threading.Lock()
         self._is_published = False
-        self.has_sent = False
         self.failure: OSError | None = None
 
     def writable(self) -> bool:
@@ -140,12 +174,11 @@ class _Upload(io.RawIOBase):
             self.finish(publish=False)
         return len(view)
 
-    def take_unsent(self) -> deque[memoryview | bytes]:
-        unsent, self._queue = self._queue, deque()
-        return unsent
+    def amend(self, op: str, payload: bytes | bytearray, **arguments: object) -> None:
+        """Changes what was sent. No content can follow."""
+        run_aside(lambda: self._channel.call(op, payload, **arguments))
 
     def finish(self, publish: bool) -> None:
-        self.has_sent = True
         try:
             run_aside(lambda: self._send_queue(publish))
         except BaseException as error:

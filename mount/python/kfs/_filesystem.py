@@ -1,4 +1,4 @@
-"""The fsspec filesystem. It caches nothing, so every call sees the current tree."""
+"""The fsspec filesystem. It caches no listing, so every call sees the current tree."""
 
 import contextlib
 import errno
@@ -23,6 +23,7 @@ from . import _child, _lists, _stack, _transactions
 from ._bulk import Failures, run_all
 from ._errors import ExpiredError
 from ._finished import FinishedFiles
+from ._instances import Cached
 from ._local import copy_mode, replacing
 from ._local_walk import LocalSources
 from ._reader import Reader, read_ranges
@@ -53,7 +54,7 @@ _INTENTS = {
 }
 
 
-class KfsFileSystem(AbstractFileSystem):
+class KfsFileSystem(AbstractFileSystem, metaclass=Cached):
     """A user's files, with shares under `/Shared/OWNER/NAME`. Threads and forked processes can share it.
 
     Without options, it logs in like the `kfs` command. The options are that command's flags, so none holds a secret.
@@ -62,9 +63,7 @@ class KfsFileSystem(AbstractFileSystem):
 
     protocol = "kfs"
     root_marker = "/"
-    # Instances share the child process. A cached one would keep an earlier meaning of `at="1h ago"`.
-    cachable = False
-    transaction_type = _transactions.Transaction
+    _extra_tokenize_attributes = ("_variables",)
 
     def __init__(
         self,

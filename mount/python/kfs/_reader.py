@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import io
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,12 @@ _ADJACENT_REQUESTS = 2
 _READ_AHEAD_FACTOR = 4
 #: After this many bytes in order, one request covers the rest of the file.
 _STREAM_AFTER_BYTES = 8 << 20
+#: The child needs a thread and megabytes for each file whose reply waits for Python, so only this many get one.
+_MAX_STREAMS = 32
+#: A reply of this size fits into the socket.
+_SOCKET_BYTES = 96 << 10
+
+_streams: weakref.WeakSet[_Download] = weakref.WeakSet()
 
 #: A path, and bounds as in a slice.
 Range = tuple[str, int, int | None]
@@ -132,10 +139,13 @@ class _Download(io.RawIOBase):
             # The socket may be in the middle of a frame.
             channel.close()
             raise
+        if self._next == self._end:
+            _streams.discard(self)
         self._position = offset
         return size
 
     def close(self) -> None:
+        _streams.discard(self)
         if self._channel is not None:
             self._channel.close()
         super().close()
@@ -174,10 +184,14 @@ class _Download(io.RawIOBase):
         # BufferedReader follows a large read with one that fills its buffer.
         end, run = offset + size + _BUFFER_BYTES, offset - self._run_start
         is_sequential = self._adjacent_requests >= _ADJACENT_REQUESTS
-        if self.reads_to_end or (is_sequential and run >= _STREAM_AFTER_BYTES):
+        _streams.discard(self)
+        if self.reads_to_end:
             end = self.info["size"]
+        elif is_sequential and len(_streams) >= _MAX_STREAMS:
+            end = max(end, offset + _SOCKET_BYTES)
         elif is_sequential:
-            end = max(end, offset + _READ_AHEAD_FACTOR * run)
+            _streams.add(self)
+            end = self.info["size"] if run >= _STREAM_AFTER_BYTES else max(end, offset + _READ_AHEAD_FACTOR * run)
             end += -end % _CHUNK_BYTES
         self._next, self._end = offset, min(end, self.info["size"])
         # A new request cancels the previous one, whose remaining frames come first.

@@ -1,6 +1,7 @@
 """The descriptions of files and versions, and their form in the child's messages."""
 
 import os
+import stat
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal, TypedDict
@@ -12,6 +13,15 @@ At = tuple[str, int] | None
 FileType = Literal["file", "directory", "link", "other"]
 
 _TYPES: dict[str, FileType] = {"File": "file", "Dir": "directory", "Symlink": "link"}
+_TYPE_BITS = {
+    "File": stat.S_IFREG,
+    "Dir": stat.S_IFDIR,
+    "Symlink": stat.S_IFLNK,
+    "Fifo": stat.S_IFIFO,
+    "Socket": stat.S_IFSOCK,
+    "CharDevice": stat.S_IFCHR,
+    "BlockDevice": stat.S_IFBLK,
+}
 
 
 class Info(TypedDict):
@@ -20,6 +30,7 @@ class Info(TypedDict):
     name: str
     type: FileType
     size: int
+    #: Like `st_mode`, with the bits of the file type.
     mode: int
     mtime: float
     content_id: str
@@ -65,6 +76,7 @@ def decode_info(fields: list[Any]) -> Info:
     path, kind, size, mode, mtime, content_id = fields
     file_type = _TYPES.get(kind, "other")
     size = 0 if file_type == "directory" else size
+    mode |= _TYPE_BITS[kind]
     name = decode_path(path)
     islink = file_type == "link"
     return Info(name=name, type=file_type, size=size, mode=mode, mtime=mtime, content_id=content_id, islink=islink)

@@ -1,14 +1,12 @@
 """Finds the transaction that covers a write.
 
-Each URL makes a new filesystem. With cached filesystems, fsspec gives a thread the same one for the same options, so
-a transaction here covers the filesystems that its thread makes or uses with its login.
+A transaction covers the filesystems that its thread makes or uses with its login, also those that fsspec does not
+cache, or that have other options.
 """
 
 import os
 import threading
 from typing import Any
-
-import fsspec.transaction
 
 from ._child import Login
 
@@ -17,24 +15,6 @@ Scope = tuple[int, threading.Thread, Login]
 
 # By `id`, because filesystems with the same options are equal.
 _running: dict[int, tuple[Scope, Any]] = {}
-
-
-class Transaction(fsspec.transaction.Transaction):
-    """Ends even if a commit fails. Before 2026.9, fsspec's keeps running, and never publishes the later writes."""
-
-    fs: Any
-
-    def complete(self, commit: bool = True) -> None:
-        self.fs._intrans = False
-        self.fs._transaction = None
-        self.fs = None
-        try:
-            while commit and self.files:
-                self.files[0].commit()
-                self.files.popleft()
-        finally:
-            while self.files:
-                self.files.popleft().discard()
 
 
 def scope(login: Login) -> Scope:

@@ -39,7 +39,7 @@ class Writer(io.BufferedIOBase):
         compress: Callable[..., Any] | None,
         *,
         mode: str = "wb",
-        start: int = 0,
+        start: int | None = 0,
     ) -> None:
         self.path = path
         self.mode = mode
@@ -66,14 +66,15 @@ class Writer(io.BufferedIOBase):
         # zipfile tries a seek to choose its format, and streams if that fails.
         if self.mode == "ab" or (not self.seekable() and _stack.is_called_by("zipfile")):
             raise io.UnsupportedOperation(f"{self.path}: cannot seek in mode {self.mode}; open it with r+b or w+b")
-        with self._spool() as spool:
-            return spool.seek(offset, whence)
+        self._ensure_open()
+        with self._draft.seekable() as file:
+            return file.seek(offset, whence)
 
     def truncate(self, size: int | None = None, /) -> int:
         self.seek(0, io.SEEK_CUR)
-        with self._spool() as spool:
+        with self._draft.seekable() as file:
             self._draft.is_written = True
-            return spool.truncate(size)
+            return file.truncate(size)
 
     def read(self, size: int | None = -1, /) -> bytes:
         with self._spool(reads=True) as spool:

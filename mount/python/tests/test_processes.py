@@ -1,5 +1,6 @@
 """Threads, forks, signals and the child's lifetime."""
 
+import contextlib
 import multiprocessing
 import os
 import signal
@@ -7,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from fsspec.generic import rsync
 from support import BOUND_SECS, MIB, child_pid, is_running, noise, process_state, start_python, wait_until
 
 import kfs
@@ -34,6 +36,32 @@ def test_threads_and_instances_share_one_child(fs, top):
 
     with ThreadPoolExecutor(16) as pool:
         assert set(pool.map(work, range(48))) == {child_pid(fs)}
+
+
+def test_open_files_hold_no_threads(fs, top):
+    fs.pipe(f"{top}/input", noise(MIB))
+    tasks = Path(f"/proc/{child_pid(fs)}/task")
+    with contextlib.ExitStack() as files:
+        for number in range(150):
+            reader = files.enter_context(fs.open(f"{top}/input"))
+            assert b"".join(reader.read(20_000) for _ in range(5)) == noise(MIB)[:100_000]
+            writer = fs.open(f"{top}/{number}", "wb")
+            files.callback(writer.discard)
+            writer.write(b"text")
+        assert len(list(tasks.iterdir())) < 100
+
+
+def test_a_filesystem_is_reused_unless_its_meaning_can_change(fs, top, tmp_path, dev, monkeypatch):
+    assert kfs.KfsFileSystem() is fs
+    assert kfs.KfsFileSystem(at="1h ago") is not kfs.KfsFileSystem(at="1h ago")
+    assert kfs.KfsFileSystem(config="file") is not kfs.KfsFileSystem(config="file")
+    (tmp_path / "out/plots").mkdir(parents=True)
+    (tmp_path / "out/plots/loss.svg").write_text("plot")
+    rsync(f"{tmp_path}/out", f"kfs://{top}/results")
+    rsync(f"kfs://{top}/results", f"{tmp_path}/back")
+    assert (tmp_path / "back/plots/loss.svg").read_text() == "plot"
+    monkeypatch.setenv("KFS_CONFIG", str(dev.guest_config))
+    assert not kfs.KfsFileSystem().exists(top)
 
 
 def test_a_fork_reads_inherited_files_and_leaves_the_parents_alone(fs, top):

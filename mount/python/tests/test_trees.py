@@ -33,7 +33,7 @@ def test_private_files_and_directories_stay_private(fs, top, tmp_path, suffix, o
     fs.copy(f"{top}/put{suffix}", f"{top}/copy", **options)
     fs.get(f"{top}/copy{suffix}", tmp_path / "get", **options)
     for folder in ("put", "copy"):
-        assert {name: fs.info(f"{top}/{folder}/{name}")["mode"] for name in modes} == modes
+        assert {name: stat.S_IMODE(fs.info(f"{top}/{folder}/{name}")["mode"]) for name in modes} == modes
     assert {name: mode_of(tmp_path / "get" / name) for name in modes} == modes
 
 
@@ -54,7 +54,7 @@ def test_a_download_is_private_until_it_has_the_old_files_permissions(fs, top, t
 
     # The mode shows the ACL's mask as the group's bits, although the group has no access.
     fs.put(target, f"{top}/from-acl")
-    assert fs.info(f"{top}/from-acl")["mode"] == 0o600
+    assert fs.info(f"{top}/from-acl")["mode"] == stat.S_IFREG | 0o600
 
 
 @pytest.mark.ci

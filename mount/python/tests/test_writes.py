@@ -5,7 +5,10 @@ import errno
 import gzip
 import os
 import pickle
+import random
+import re
 import signal
+import wave
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
@@ -103,9 +106,7 @@ def test_a_transaction_publishes_at_its_end(fs, path):
 
 
 @pytest.mark.parametrize("is_block", [True, False])
-def test_a_failed_commit_ends_the_transaction(fs, top, is_block, monkeypatch):
-    # The result must not depend on fsspec's version of this method.
-    monkeypatch.delattr(fsspec.transaction.Transaction, "complete")
+def test_a_failed_commit_ends_the_transaction(fs, top, is_block):
     with pytest.raises(FileExistsError), fs.transaction if is_block else contextlib.nullcontext():
         if not is_block:
             fs.start_transaction()
@@ -224,7 +225,7 @@ def test_concurrent_appends_all_arrive(dev, fs, top, path):
         file.write(b"lost")
         raise KeyError
     fs.open(f"{top}/new", "ab").close()
-    assert (fs.cat(f"{top}/new"), fs.info(f"{top}/new")["mode"]) == (b"", 0o644)
+    assert (fs.cat(f"{top}/new"), fs.info(f"{top}/new")["mode"]) == (b"", 0o100644)
 
 
 #: Each takes an extent, and one write takes 255.
@@ -297,11 +298,59 @@ def test_an_update_does_not_overwrite_a_newer_version(fs, top, path):
     assert fs.ls(top, detail=False) == [path]
 
 
-def test_plain_modes_stream_and_refuse_a_late_seek(fs, path, monkeypatch):
+def test_plain_modes_stream_and_can_patch_a_header(fs, path, monkeypatch):
     monkeypatch.setattr("tempfile.TemporaryFile", None)
     with fs.open(path, "wb") as file, zipfile.ZipFile(file, "w") as archive:
         archive.writestr("member", noise(2 * MIB))
-        with pytest.raises(OSError, match=r"w\+b"):
-            file.seek(0)
     with fs.open(path) as file:
         assert zipfile.ZipFile(file).read("member") == noise(2 * MIB)
+    with fs.open(path, "wb") as file, wave.open(file, "wb") as sound:
+        sound.setparams((1, 1, 8000, 0, "NONE", ""))
+        for seed in range(3):
+            sound.writeframes(noise(MIB, seed))
+    with fs.open(path) as file, wave.open(file) as sound:
+        assert sound.readframes(4 * MIB) == b"".join(noise(MIB, seed) for seed in range(3))
+
+
+@pytest.mark.parametrize(("seed", "scale"), [(0, 100), (1, 100), (2, MIB), (3, MIB)])
+def test_random_seeks_and_truncations_match_a_disk(fs, path, tmp_path, seed, scale):
+    def edit(file):
+        choose = random.Random(seed)
+        for _ in range(12):
+            file.seek(choose.randrange(2 * scale))
+            file.write(choose.randbytes(choose.randrange(scale)))
+            if choose.random() < 0.3:
+                file.truncate(choose.randrange(3 * scale))
+        return file.tell(), file.seek(0, os.SEEK_END)
+
+    with fs.transaction, fs.open(path, "wb") as remote, open(tmp_path / "file", "wb") as local:
+        assert edit(remote) == edit(local)
+    assert fs.cat(path) == (tmp_path / "file").read_bytes()
+
+
+def test_a_repeated_append_is_one_write_and_follows_the_path(fs, top, dev):
+    def append(content):
+        with fs.open(f"{top}/run/log", "ab") as file:
+            file.write(content)
+
+    def requests():
+        brokers = (dev.data / "shell/user.toml").read_text().split("'")[1]
+        dump = run("kfs-server", "log", "dump", "--data", dev.data / "server", "--brokers", brokers)
+        return [line for line in dump.splitlines() if re.search(r" (append|write|lookup|resolve|getattr) ", line)]
+
+    append(b"a")
+    append(b"b")
+    before = requests()
+    append(b"c")
+    assert len(set(requests()) - set(before)) == 1
+    with fs.open(f"{top}/run/log", "ab") as file:
+        assert file.tell() == 3
+    fs.mv(f"{top}/run/log", f"{top}/run/log.1")
+    append(b"d")
+    append(b"e")
+    fs.mv(f"{top}/run", f"{top}/old")
+    append(b"f")
+    append(b"g")
+    append(noise(2 * MIB))
+    found = {name.removeprefix(top): content for name, content in fs.cat(top, recursive=True).items()}
+    assert found == {"/old/log.1": b"abc", "/old/log": b"de", "/run/log": b"fg" + noise(2 * MIB)}

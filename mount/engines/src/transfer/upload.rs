@@ -7,11 +7,13 @@ mod append;
 mod clones;
 mod copy;
 mod leftover;
+mod patch;
 mod quota;
 mod requests;
 mod temporaries;
 mod writer;
 
+pub use patch::Patch;
 pub use proto::message::{Inherit, Overwrite};
 
 use super::ResumeKey;
@@ -38,7 +40,7 @@ const PRIVATE_MODE: u32 = 0o600;
 /// The largest file that is published with one request. A larger one would fill a Kafka record alone.
 pub const MAX_SMALL_BYTES: usize = 64 << 10;
 
-/// Uploads files to one namespace. Errors from the server are [`SessionError`]s without a path.
+/// Uploads files to one namespace. Errors from the server have no path.
 #[derive(Clone)]
 pub struct Uploader {
     requests: Requests,

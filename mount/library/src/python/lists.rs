@@ -5,7 +5,8 @@
 use super::replies::Parts;
 use super::requests::encode;
 use crate::error::{located, public_kind};
-use crate::view::{is_virtual, split, unless_outage};
+use crate::fsspec::create_parent;
+use crate::view::{is_virtual, unless_outage};
 use crate::writer::{self, Intent};
 use crate::{Error, ErrorKind, Kfs, Metadata, Result, View, unreserved};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -13,7 +14,6 @@ use kfs_base::escape::shown;
 use kfs_engines::arguments::in_order;
 use kfs_engines::error::{self as engines, bail, ensure};
 use kfs_engines::job::{Change, Removal};
-use kfs_engines::remote::place::SHARED;
 use kfs_engines::remote::{RemoteError, Tree, VISITS_IN_FLIGHT, umask};
 use kfs_engines::report::{Failures, Reporter};
 use kfs_engines::transfer::upload::{Block, Overwrite};
@@ -64,7 +64,7 @@ impl Lists<'_> {
                 let allowance = namespace.flow.admit(content.len() as u64).await;
                 let mut chunks = content.chunks(CHUNK_BYTES);
                 let next = async || Ok(chunks.next().map(|chunk| Block::Data(chunk.to_vec())));
-                namespace.durably(writer::store(&namespace, &target, intent, next, &allowance)).await
+                namespace.durably(writer::store(&namespace, &target, intent, next, async || Ok(None), &allowance)).await
             };
             let write = async |index: usize| named(files[index].0.as_os_str(), write(index).await);
             self.each(files.len(), |index| [files[index].0.as_os_str()], write, failures).await
@@ -252,13 +252,4 @@ fn named(path: &OsStr, result: engines::Result<()>) -> engines::Result<()> {
 
 fn is_missing(error: &engines::Error) -> bool {
     public_kind(error.kind()) == ErrorKind::NotFound
-}
-
-/// Users of object stores expect no directories. False for `/Shared`, where a real one would hide all later shares.
-async fn create_parent(home: &Tree, path: &OsStr) -> engines::Result<bool> {
-    let Some((dir, _)) = split(path).filter(|(dir, _)| Path::new(dir) != Path::new("/").join(SHARED)) else {
-        return Ok(false);
-    };
-    Box::pin(home.mkdir(&dir, true, 0o777 & !umask())).await?;
-    Ok(true)
 }

@@ -2,11 +2,14 @@
 
 use super::lists::{Lists, Pair};
 use super::replies::{Parts, receive_descriptor};
+use crate::writer::Amendment;
 use crate::{File, Intent, Kfs, Metadata, Result, Watcher, Writer};
+use bytes::Bytes;
 use kfs_engines::history::author;
 use kfs_engines::transfer::Direction;
 use kfs_engines::transfer::attributes::{inherit, local_mode};
 use kfs_engines::transfer::unnamed::KfsMounts;
+use kfs_engines::transfer::upload::Patch;
 use kfs_sys::socket::Channel;
 use proto::message::ChangeKind;
 use serde::Deserialize;
@@ -114,6 +117,14 @@ enum Request {
         mode: u32,
     },
     Write,
+    /// Has each patch's offset and length. The payload is their content. Patches follow the last `Write` with content.
+    Patch {
+        places: Vec<(u64, usize)>,
+    },
+    /// Follows the patches.
+    Truncate {
+        size: u64,
+    },
     Commit,
     Watch {
         path: RemotePath,
@@ -133,27 +144,26 @@ type At = Option<(String, u64)>;
 struct RemotePath(PathBuf);
 
 /// The stream that is open on the channel.
-enum Stream {
+pub enum Stream {
     None,
     File(Box<File>),
-    Writer(Writer),
+    Writer(Box<Writer>),
+    /// An append whose path is not looked up yet, and the mode of a new file.
+    Append(PathBuf, u32),
     Watcher(Box<Watcher>),
 }
 
-/// Answers requests until Python closes the channel.
-pub fn serve(login: &Result<Kfs>, channel: &Channel) -> io::Result<()> {
-    let mut stream = Stream::None;
-    loop {
-        let (request, payload) = channel.receive_with(None)?;
-        let reply = match login {
-            Ok(kfs) => match answer(kfs, channel, &mut stream, request, &payload) {
-                Ok(result) => json!({ "done": result }),
-                Err(error) => json!({ "error": error.for_python() }),
-            },
-            Err(error) => json!({ "error": error.for_python(), "login_failed": true }),
-        };
-        channel.send(&reply)?;
-    }
+/// Answers the next request. Fails once Python has closed the channel.
+pub fn serve(login: &Result<Kfs>, channel: &Channel, stream: &mut Stream) -> io::Result<()> {
+    let (request, payload) = channel.receive_with(None)?;
+    let reply = match login {
+        Ok(kfs) => match answer(kfs, channel, stream, request, &payload) {
+            Ok(result) => json!({ "done": result }),
+            Err(error) => json!({ "error": error.for_python() }),
+        },
+        Err(error) => json!({ "error": error.for_python(), "login_failed": true }),
+    };
+    channel.send(&reply)
 }
 
 fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, payload: &[u8]) -> Result<Value> {
@@ -223,10 +233,7 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         }
         (Request::Remove { paths, recursive: false, .. }, _) => lists.remove(&decode_paths(paths))?,
         (Request::Pipe { files, intent }, _) => {
-            let mut rest = payload;
-            let files = files.into_iter().map(|(path, size)| Some((path.0, rest.split_off(..size)?)));
-            let files =
-                files.collect::<Option<Vec<_>>>().ok_or_else(|| io::Error::other("the payload is too short"))?;
+            let files = split_payload(files.into_iter().map(|(path, size)| (path.0, size)), payload)?;
             lists.write(&files, intent)?;
         }
         (Request::Open { path, at }, _) => {
@@ -236,12 +243,30 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             return Ok(opened);
         }
         (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, parts)?,
+        (Request::Create { path, intent: Intent::Append, mode }, _) if kfs.has_appended_to(&path.0) => {
+            *stream = Stream::Append(path.0, mode);
+        }
         (Request::Create { path, intent, mode }, _) => {
             let (writer, old_size) = kfs.open_writer(&path.0, intent, mode)?;
-            *stream = Stream::Writer(writer);
+            *stream = Stream::Writer(Box::new(writer));
             return Ok(old_size.into());
         }
         (Request::Write, Stream::Writer(writer)) => writer.write_all(payload)?,
+        (Request::Write, Stream::Append(path, mode)) => {
+            let mut writer = kfs.open_late_append(path, *mode)?;
+            writer.write_all(payload)?;
+            *stream = Stream::Writer(Box::new(writer));
+        }
+        (Request::Patch { places }, Stream::Writer(writer)) => {
+            let patches = split_payload(places, payload)?.into_iter();
+            let patches = patches.map(|(offset, content)| Patch { offset, content: Bytes::copy_from_slice(content) });
+            writer.amend(Some(Amendment::Patches(patches.collect())))?;
+        }
+        (Request::Truncate { size }, Stream::Writer(writer)) => writer.amend(Some(Amendment::Truncate(size)))?,
+        (Request::Commit, Stream::Append(path, mode)) => {
+            kfs.append(path, *mode, payload)?;
+            *stream = Stream::None;
+        }
         (Request::Commit, Stream::Writer(_)) => {
             if let Stream::Writer(mut writer) = std::mem::replace(stream, Stream::None) {
                 writer.write_all(payload)?;
@@ -277,6 +302,12 @@ fn has_rights_of_python() -> bool {
         Some((status.umask, uids, gids, status.groups, status.capeff, links))
     };
     rights(std::process::id()).is_some_and(|own| rights(std::os::unix::process::parent_id()) == Some(own))
+}
+
+/// Pairs each item with its part of the payload.
+fn split_payload<T>(sizes: impl IntoIterator<Item = (T, usize)>, mut rest: &[u8]) -> io::Result<Vec<(T, &[u8])>> {
+    let parts = sizes.into_iter().map(|(item, size)| Some((item, rest.split_off(..size)?)));
+    parts.collect::<Option<_>>().ok_or_else(|| io::Error::other("the payload is too short"))
 }
 
 fn decode_paths(paths: Vec<RemotePath>) -> Vec<PathBuf> {

@@ -13,7 +13,7 @@ use kfs_client::Request;
 use kfs_client::content::inline_piece;
 use kfs_client::reply::Extents;
 use proto::Ino;
-use proto::message::{Attr, Expected, FallocateHow, FileKind, Op, Piece, Refusal, Upload, View, WriteAt};
+use proto::message::{Attr, Expected, FallocateHow, FileKind, Guard, Op, Piece, Refusal, Upload, View, WriteAt};
 
 /// Leaves one piece of a write for a final zero.
 const MAX_PART_EXTENTS: u32 = Upload::MAX_PIECES as u32 - 1;
@@ -31,7 +31,7 @@ impl Uploader {
     pub async fn append(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
         if let (Uploaded::Buffered(plain), Overwrite::Only(Expected::Inode { ino, .. })) = (&uploaded, target.overwrite)
         {
-            match self.append_small(plain, ino).await {
+            match self.append_small(plain, ino, Vec::new()).await {
                 Err(error) if matches!(error.kind(), Kind::Refused(Refusal::Conflict | Refusal::Stale)) => {}
                 appended => return appended,
             }
@@ -41,7 +41,7 @@ impl Uploader {
         };
         match uploaded {
             Uploaded::Buffered(_) if old.kind != FileKind::File => Err(SessionError::Refused(Refusal::Conflict).into()),
-            Uploaded::Buffered(plain) => self.append_small(&plain, old.ino).await,
+            Uploaded::Buffered(plain) => self.append_small(&plain, old.ino, Vec::new()).await,
             Uploaded::Stored(tail) => {
                 let appended = self.append_file(&tail, &old).await;
                 tail.temporary.discard().await;
@@ -50,12 +50,13 @@ impl Uploader {
         }
     }
 
-    async fn append_small(&self, plain: &[u8], ino: Ino) -> Result<Attr> {
+    /// Appends with one request, which the server refuses unless the guards hold.
+    pub async fn append_small(&self, plain: &[u8], ino: Ino, guards: Vec<Guard>) -> Result<Attr> {
         if plain.is_empty() {
-            return self.write_at_end(ino, Vec::new(), Bytes::new()).await;
+            return self.write_at_end(ino, Vec::new(), Bytes::new(), guards).await;
         }
         let content = self.client.content().encrypt_now(plain)?;
-        self.write_at_end(ino, vec![inline_piece(&content, 0, plain.len() as u32, 0)], content.sealed).await
+        self.write_at_end(ino, vec![inline_piece(&content, 0, plain.len() as u32, 0)], content.sealed, guards).await
     }
 
     async fn append_file(&self, tail: &TemporaryFile, old: &Attr) -> Result<Attr> {
@@ -97,16 +98,16 @@ impl Uploader {
         for piece in &mut pieces {
             piece.offset -= from;
         }
-        Ok(Part { file: self.write_at_end(ino, pieces, payload).await?, end, is_last })
+        Ok(Part { file: self.write_at_end(ino, pieces, payload, Vec::new()).await?, end, is_last })
     }
 
     /// One write, so concurrent appends do not overwrite each other.
-    async fn write_at_end(&self, ino: Ino, pieces: Vec<Piece>, payload: Bytes) -> Result<Attr> {
+    async fn write_at_end(&self, ino: Ino, pieces: Vec<Piece>, payload: Bytes, guards: Vec<Guard>) -> Result<Attr> {
         let file = if pieces.is_empty() {
             self.attributes(ino).await?
         } else {
             let write = Upload::Write { ino, at: WriteAt::End, pieces, reserved: false };
-            self.ask(Request::new(Op::Upload(write)).with_payload(payload)).await?
+            self.ask(Request::new(Op::Upload(write)).with_payload(payload).assuming(guards)).await?
         };
         // The file was replaced or removed since the lookup.
         ensure!(file.nlink > 0, SessionError::Refused(Refusal::Conflict));
