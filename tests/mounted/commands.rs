@@ -3,6 +3,7 @@
 mod cli;
 mod dev;
 pub mod doctor;
+mod errors;
 mod file_commands;
 mod helper;
 mod messages;
@@ -230,6 +231,26 @@ fn flush_and_sync_wait_for_a_share() {
         trap 'kill -CONT $server' EXIT; kill -STOP $server
         echo >&3; sleep 0.5; fails 'timed out' kfs flush . --timeout 1s
         kill -CONT $server; kfs flush .; exec 3>&-; wait"#;
+    let body = format!("server={}\n{body}", cluster.server().pid());
+    script(&cluster, "ann", mount.path(), &body);
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root, to whose mounts the kernel passes syncfs")]
+fn sync_of_the_filesystem_stores_open_files() {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version = Vec::from_iter(release.split('.').take(2).map(|number| number.parse::<u32>().unwrap()));
+    if version < vec![7, 3] {
+        return eprintln!("SKIPPED: Linux {release} may not pass syncfs to FUSE");
+    }
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let mount = cluster.mount_with("ann", "hard,timeout=5s").unwrap();
+    let body = r#"
+        exec 3>file; echo text >&3; sync -f .; says '"dirty_bytes":0' kfs status --json .
+        trap 'kill -CONT $server' EXIT; kill -STOP $server
+        echo more >&3; fails 'timed out' sync -f .
+        kill -CONT $server; exec 3>&-; kfs flush ."#;
     let body = format!("server={}\n{body}", cluster.server().pid());
     script(&cluster, "ann", mount.path(), &body);
 }

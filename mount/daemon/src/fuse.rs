@@ -90,6 +90,8 @@ struct KfsFuse {
     can_expire_entries: Arc<AtomicBool>,
     /// The kernel allows mmap on handles that bypass the page cache (`FUSE_DIRECT_IO_ALLOW_MMAP`).
     can_mmap_direct_io: bool,
+    /// Whether the kernel says if a new ACL clears the setgid bit.
+    is_told_to_clear_setgid: bool,
     /// The mount's major and minor device number, as in mountinfo.
     device: (u32, u32),
     runtime: tokio::runtime::Handle,

@@ -326,6 +326,10 @@ impl Router {
         fs.directories().report_refusals(handle)
     }
 
+    pub async fn syncfs(&self, timeout: &WaitLimit) -> Result<(), FsError> {
+        self.volumes.fsync_all(timeout).await
+    }
+
     async fn all_entries(
         &self,
         (dir, handle): (u64, u64),

@@ -291,7 +291,7 @@ check_archive_services() {
         [[ ! -e $units ]]
     done
     sh archive/install --services --prefix /mnt/system
-    [[ $(grep -rh ^ExecStart= $units | cut -d' ' -f1 | sort -u | xargs) = "$(echo ExecStart=/mnt/system/bin/kfs{,-server})" ]]
+    [[ $(grep -rh ^ExecStart= $units | cut -d' ' -f1 | tr -d : | sort -u | xargs) = "$(echo ExecStart=/mnt/system/bin/kfs{,-server})" ]]
     [[ $(stat -c %U:%a /var/{lib,backups}/kfs-server | uniq) = kfs-server:700 ]]
     [[ $(stat -c %G:%a /etc/kfs-server/config.toml) = kfs-server:640 ]]
 

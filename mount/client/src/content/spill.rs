@@ -80,9 +80,7 @@ impl Spill {
         if getrlimit(Resource::Fsize).current.is_some_and(|limit| offset + sealed.len() as u64 > limit) {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = self.file.get_or_init(|| Ok(rustix::fs::open(DIRECTORY, flags, Mode::RUSR | Mode::WUSR)?.into()));
-        let file = file.as_ref().map_err(io::Error::kind)?;
+        let file = self.file.get_or_init(|| create_on_disk(DIRECTORY)).as_ref().map_err(io::Error::kind)?;
         let disk = rustix::fs::fstatvfs(file)?;
         if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVED_BYTES {
             return Err(io::ErrorKind::StorageFull.into());
@@ -91,10 +89,25 @@ impl Spill {
     }
 }
 
+/// Refuses memory, where containers and `DynamicUser=` keep the directory.
+fn create_on_disk(dir: &str) -> io::Result<File> {
+    const RAMFS_MAGIC: u32 = 0x8584_58f6;
+    if [libc::TMPFS_MAGIC as u32, RAMFS_MAGIC].contains(&(rustix::fs::statfs(dir)?.f_type as u32)) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use rustix::process::{Rlimit, setrlimit};
+
+    #[test]
+    fn nothing_is_spilled_into_memory() {
+        assert_eq!(create_on_disk("/dev/shm").unwrap_err().kind(), io::ErrorKind::Unsupported);
+    }
 
     #[test]
     fn nothing_is_written_beyond_the_file_size_limit() {

@@ -105,9 +105,9 @@ impl KfsFuse {
         &self,
         req: &Request,
         ino: INodeNo,
-        name: &OsStr,
-        value: &[u8],
+        (name, value): (&OsStr, &[u8]),
         flags: i32,
+        clears_setgid: bool,
         reply: ReplyEmpty,
     ) {
         let fs = routed!(reply, self.router.writable(ino.0));
@@ -120,7 +120,10 @@ impl KfsFuse {
         let (name, value) = (name.to_owned(), value.to_vec());
         let wait_limit = self.wait_limit(&fs, req, Kind::Ordinary);
         if let Some(which) = acl_kind(name.as_bytes()) {
-            let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), group_check(req));
+            let (tid, uid, is_in_group) = (req.pid(), caller_uid(req), group_check(req));
+            // The kernel also knows the groups of a caller that `/proc` hides.
+            let is_told = self.is_told_to_clear_setgid;
+            let keeps_setgid = move |group| if is_told { !clears_setgid } else { is_in_group(group) };
             let work = async move {
                 fs.attributes().is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &wait_limit).await?;
                 fs.attributes().set_acl(ino.0, which, &value, keeps_setgid, &wait_limit).await

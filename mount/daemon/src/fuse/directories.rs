@@ -90,6 +90,20 @@ impl KfsFuse {
         self.run_call("fsyncdir", reply, work, |reply, ()| reply.ok());
     }
 
+    pub(super) fn on_syncfs(&self, req: &Request, reply: ReplyEmpty) {
+        // The mount's own `sync -f` and remounts only write out mapped pages, and must not wait for the server.
+        let own_pid = std::process::id() as i32;
+        if kfs_sys::process::status(req.pid()).is_ok_and(|caller| [caller.tgid, caller.ppid].contains(&own_pid)) {
+            return reply.ok();
+        }
+        let fs = self.router.nearest(kfs_fs::ROOT);
+        // Even with `hard`, because every `sync` on the machine waits for this mount.
+        let wait_limit = self.fsync_wait_limit(&fs, req).bounded(fs.client().timeout());
+        let router = self.router.clone();
+        let work = async move { router.syncfs(&wait_limit).await };
+        self.run_call("syncfs", reply, work, |reply, ()| reply.ok());
+    }
+
     /// The entries after `offset`, with the offsets that the kernel is to see.
     fn list(
         &self,

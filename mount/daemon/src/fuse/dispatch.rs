@@ -251,6 +251,10 @@ impl Filesystem for KfsFuse {
         self.on_fsyncdir(req, self.inodes.to_fs(ino), fh, reply);
     }
 
+    fn syncfs(&self, req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        self.on_syncfs(req, reply);
+    }
+
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         self.on_statfs(req, self.inodes.to_fs(ino), reply);
     }
@@ -263,10 +267,10 @@ impl Filesystem for KfsFuse {
         value: &[u8],
         flags: XattrFlags,
         _position: u32,
-        _kill_sgid: bool,
+        kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        self.on_setxattr(req, self.inodes.to_fs(ino), name, value, flags.bits(), reply);
+        self.on_setxattr(req, self.inodes.to_fs(ino), (name, value), flags.bits(), kill_sgid, reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {

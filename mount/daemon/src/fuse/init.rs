@@ -24,6 +24,8 @@ impl KfsFuse {
             InitFlags::FUSE_CACHE_SYMLINKS,
             // Since Linux 5.11; before, the kernel clears setuid bits itself.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+            // Since FUSE 7.47, and only for a mount of root.
+            InitFlags::FUSE_HAS_SYNCFS,
         ] {
             // Each capability is optional.
             let _ = config.add_capabilities(wanted);
@@ -42,6 +44,8 @@ impl KfsFuse {
         // Since Linux 6.2.
         let can_expire_entries = caches_names && config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.can_expire_entries.store(can_expire_entries, Ordering::Relaxed);
+        // Since Linux 5.13.
+        self.is_told_to_clear_setgid = config.add_capabilities(InitFlags::FUSE_SETXATTR_EXT).is_ok();
         // Since Linux 6.6.
         self.can_mmap_direct_io = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
         let _ = config.set_max_write(MAX_WRITE_BYTES);

@@ -64,6 +64,7 @@ pub(crate) fn serve_with(
         router,
         can_expire_entries: can_expire_entries.clone(),
         can_mmap_direct_io: false,
+        is_told_to_clear_setgid: false,
         notify: notify.clone(),
         device: identity.device,
         runtime: tokio::runtime::Handle::current(),
