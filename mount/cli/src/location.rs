@@ -264,7 +264,7 @@ impl Location {
             local_places::refuse_idle_working_dir(self)?;
         }
         if let Some(origin) = &self.origin {
-            origin.check_account(home)?;
+            origin.check_account(home, self.timeout())?;
             ambiguity::refuse_remote(self, home).await?;
             if self.intent != Intent::Read {
                 ambiguity::refuse_two_logins(self, home)?;

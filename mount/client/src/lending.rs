@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 /// A host sends a message at least this often.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// A guest gives up a host that is silent for this long, such as a suspended sync.
+/// A guest that can log in itself gives up a host that is silent for this long. Any other waits for its timeout.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A host applies its own timeout to a loan. This one only bounds the wait.
 const LOAN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -96,17 +96,19 @@ pub fn borrow_from(
     timeout: Option<Duration>,
 ) -> Result<(Start, impl Future<Output = ConnectError>), ConnectError> {
     let limit = timeout.unwrap_or(LOAN_TIMEOUT);
-    let mut loan = receive_loan(&channel, limit)?;
+    let silence = timeout.unwrap_or(kfs_config::DEFAULT_TIMEOUT).max(STALL_TIMEOUT);
+    let mut loan = receive_loan(&channel, limit, silence)?;
+    let silence = timeout.unwrap_or(loan.timeout).max(STALL_TIMEOUT);
     // Root must not create files in another user's directory.
     loan.state.take_if(|_| channel.peer_uid() != Some(rustix::process::geteuid().as_raw()));
-    let guest = Guest::start(channel, None, &loan).ok_or_else(|| lost(ENDED))?;
+    let guest = Guest::start(channel, None, &loan, silence).ok_or_else(|| lost(ENDED))?;
     let ended = guest.ended();
     let config = ClientConfig {
         log: Arc::new(guest),
         brokers: loan.brokers.clone(),
         prefix: loan.prefix.clone(),
         user: loan.user.clone(),
-        secret: Secret::Lent(Arc::new(move || receive_loan(&connect().ok_or_else(|| lost(ENDED))?, limit))),
+        secret: Secret::Lent(Arc::new(move || receive_loan(&connect().ok_or_else(|| lost(ENDED))?, limit, silence))),
         timeout: timeout.unwrap_or(loan.timeout),
         hard: false,
         journal: None,
@@ -141,10 +143,10 @@ fn find_host(login: &Login) -> Result<Option<(Guest, Loan)>, ConnectError> {
     let started = Instant::now();
     for channel in hosts {
         // A helper has the timeout once for Kafka, and once for the server.
-        match receive_loan(&channel, 2 * login.timeout + STALL_TIMEOUT) {
+        match receive_loan(&channel, 2 * login.timeout + STALL_TIMEOUT, STALL_TIMEOUT) {
             Ok(loan) => {
                 own.start_as_guest(loan.ticket.done.volatile, loan.round_trip);
-                return Ok(Guest::start(channel, Some(own), &loan).map(|guest| (guest, loan)));
+                return Ok(Guest::start(channel, Some(own), &loan, STALL_TIMEOUT).map(|guest| (guest, loan)));
             }
             // Another attempt would count as another guess.
             Err(error @ ConnectError::WrongLogin { .. }) if has_started => return Err(error),
@@ -157,10 +159,10 @@ fn find_host(login: &Login) -> Result<Option<(Guest, Loan)>, ConnectError> {
     Ok(None)
 }
 
-fn receive_loan(channel: &Channel, limit: Duration) -> Result<Loan, ConnectError> {
+fn receive_loan(channel: &Channel, limit: Duration, silence: Duration) -> Result<Loan, ConnectError> {
     let started = Instant::now();
     while let Some(left) = limit.checked_sub(started.elapsed()) {
-        match channel.receive(left.min(STALL_TIMEOUT)) {
+        match channel.receive(left.min(silence)) {
             Ok(None) => {}
             Ok(Some(loan)) => return loan,
             Err(error) => return Err(lost(reason_of(&error))),

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::mountinfo::{MountEntry, MountIdentity, at, read, resolve};
-use super::socket::Channel;
+use super::socket::{Channel, MAX_CONNECTIONS, Peer};
 use kfs_base::escape::shown;
 
 pub mod logins;
@@ -31,6 +31,8 @@ pub mod waiting;
 
 /// The longest line either side accepts, in bytes.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
+const BUSY_POLL: Duration = Duration::from_millis(200);
+
 /// How long a client waits for the daemon's first line, or for a status.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a mount waits for this user's concurrent mounts.
@@ -165,6 +167,8 @@ pub enum ControlError {
     NoDaemon(PathBuf),
     #[error("the mount on {} {}", shown(.0), why_unresponsive(.0))]
     Mute(PathBuf),
+    #[error("the mount on {} is paused, or busy with {MAX_CONNECTIONS} commands; continue its process, or try again later", shown(.0))]
+    Busy(PathBuf),
     #[error("cannot use {} for control sockets: {why}", .dir.display())]
     Dir { dir: PathBuf, why: String },
     #[error("the mount on {mountpoint} (pid {pid}) did not respond within {waited:?}")]
@@ -185,7 +189,7 @@ fn why_unresponsive(mountpoint: &Path) -> String {
                     this account as uid="
             .to_owned(),
         Some(owner) => format!("belongs to uid {owner}; run this command as that user, or use sudo"),
-        None => "does not respond: its process was stopped or killed; continue that process, or mount again".to_owned(),
+        None => "does not respond: its process has ended, or its socket is hidden here; mount again, or run the command outside the sandbox".to_owned(),
     }
 }
 
@@ -329,7 +333,28 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
         other => found(None)
             .find(|connection| entry.as_ref().is_some_and(|entry| connection.hello.serves(entry)))
             .or(other)
-            .ok_or(ControlError::Mute(path)),
+            .ok_or_else(|| unresponsive(path, &owners)),
+    }
+}
+
+fn unresponsive(mountpoint: PathBuf, owners: &[u32]) -> ControlError {
+    let prefix = socket_prefix(&mountpoint);
+    let is_listening = |uid: &u32| {
+        let mut attempts =
+            run_dirs(*uid).flat_map(|dir| sockets(&dir, &prefix, "sock")).map(|path| Connecting::connect(&path, *uid));
+        attempts.any(|attempt| attempt.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock))
+    };
+    if owners.iter().any(is_listening) { ControlError::Busy(mountpoint) } else { ControlError::Mute(mountpoint) }
+}
+
+/// [`connect_to`] that waits about `timeout` for a paused or busy daemon.
+pub fn connect_within(mount: &MountEntry, timeout: Duration) -> Result<Connection, ControlError> {
+    let started = Instant::now();
+    loop {
+        match connect_to(mount) {
+            Err(ControlError::Busy(_)) if started.elapsed() < timeout => std::thread::sleep(BUSY_POLL),
+            connected => return connected,
+        }
     }
 }
 
@@ -409,7 +434,7 @@ fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<C
 /// A connection whose greeting has not been read yet.
 struct Connecting {
     stream: UnixStream,
-    pid: rustix::process::Pid,
+    pid: Option<rustix::process::Pid>,
     process: Option<OwnedFd>,
 }
 
@@ -417,18 +442,19 @@ impl Connecting {
     /// Connects to the socket at `path`, which must belong to a process of `uid` or root. Fails at once if its backlog
     /// is full.
     fn connect(path: &Path, uid: u32) -> io::Result<Self> {
-        use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+        use rustix::net::sockopt::{Timeout, set_socket_timeout};
         use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         connect(&socket, &SocketAddrUnix::new(path)?)?;
         set_socket_timeout(&socket, Timeout::Send, Some(ANSWER_TIMEOUT))?;
-        let peer = socket_peercred(&socket)?;
-        if peer.uid.as_raw() != uid && !peer.uid.is_root() {
+        let peer = Peer::of(&socket)?;
+        if peer.uid != uid && peer.uid != 0 {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
         }
         // Open the pidfd while the daemon is known to run, before its pid can be reused.
-        let process = rustix::process::pidfd_open(peer.pid, rustix::process::PidfdFlags::empty()).ok();
+        let process =
+            peer.pid.and_then(|pid| rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok());
         let stream = UnixStream::from(socket);
         stream.set_nonblocking(false)?;
         Ok(Self { stream, pid: peer.pid, process })
@@ -518,8 +544,8 @@ impl Connection {
 
     /// Waits at most `timeout` for the daemon to exit, and returns whether it has.
     pub fn wait_for_end(&self, timeout: Duration) -> bool {
-        // Without a pidfd, the daemon had already exited or is in another pid namespace.
-        let Some(process) = &self.process else { return true };
+        // Without a pidfd, the daemon had already exited or is in another pid namespace. Its end closes the socket too.
+        let Some(process) = &self.process else { return self.channel.await_input(timeout) };
         let deadline = Instant::now() + timeout;
         loop {
             let left = deadline.saturating_duration_since(Instant::now()).as_millis();

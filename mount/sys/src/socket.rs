@@ -6,7 +6,8 @@
 use kfs_base::mutex::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, Shutdown, recv, shutdown, sockopt};
+use rustix::net::{RecvFlags, Shutdown, recv, shutdown};
+use rustix::process::Pid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind, Write};
@@ -38,6 +39,21 @@ pub struct Channel {
 /// Serves a listening socket until it is dropped. Open connections continue.
 #[derive(Debug)]
 pub struct Server(Arc<UnixListener>);
+
+/// The process at the other end of a socket.
+pub(crate) struct Peer {
+    pub uid: u32,
+    /// `None` if it runs in a pid namespace that this process cannot see.
+    pub pid: Option<Pid>,
+}
+
+impl Peer {
+    pub fn of(socket: &impl AsFd) -> io::Result<Peer> {
+        // rustix fails for the pid 0 that Linux reports then.
+        let peer = nix::sys::socket::getsockopt(socket, nix::sys::socket::sockopt::PeerCredentials)?;
+        Ok(Peer { uid: peer.uid(), pid: Pid::from_raw(peer.pid()) })
+    }
+}
 
 impl Channel {
     pub fn new(stream: UnixStream) -> Channel {
@@ -127,7 +143,7 @@ impl Channel {
     }
 
     pub fn peer_uid(&self) -> Option<u32> {
-        Some(sockopt::socket_peercred(&self.stream).ok()?.uid.as_raw())
+        Some(Peer::of(&self.stream).ok()?.uid)
     }
 
     fn read(&self, buffer: &mut [u8], flags: RecvFlags, deadline: Option<Instant>) -> io::Result<usize> {

@@ -29,6 +29,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
 pub use file::kafka_table;
 pub use value::{check_brokers, check_prefix, check_user, parse_duration, parse_size};
 
@@ -365,7 +367,7 @@ impl Options {
                 metrics: self.server.metrics,
             },
             mount: MountConfig {
-                timeout: self.mount.timeout.unwrap_or(Duration::from_secs(30)),
+                timeout: self.mount.timeout.unwrap_or(DEFAULT_TIMEOUT),
                 hard: self.mount.hard.unwrap_or(false),
                 cache: self.mount.cache.unwrap_or(256 * MIB),
                 cache_dir: self.mount.cache_dir,

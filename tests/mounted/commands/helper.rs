@@ -146,6 +146,59 @@ fn commands_use_a_running_mount_or_sync_and_outlive_it() {
 }
 
 #[test]
+fn a_command_without_a_login_waits_for_a_paused_or_busy_mount() {
+    script(
+        r#"
+        kfs logout; kfs-mount "$SOURCE" "$MOUNT" -o password_file="$PASSWORD"; cd "$MOUNT"
+        pid=$(kfs status --json . | grep -o '"pid":[0-9]*' | head -1 | cut -d: -f2)
+        mkfifo "$1/input"; kfs put - piped <"$1/input" & put=$!
+        exec 3>"$1/input"; head -c 2000000 /dev/urandom >&3
+        kill -STOP $pid; sleep 6; kill -CONT $pid
+        exec 3>&-; wait $put; test "$(stat -c %s piped)" = 2000000
+
+        socket=$(for link in $(readlink /proc/$pid/fd/* | tr -dc '0-9\n'); do grep " $link /.*\.sock$" /proc/net/unix; done |
+            awk '{ print $NF; exit }')
+        coproc crowd { exec perl -MIO::Socket::UNIX -e '
+            $| = 1; $SIG{PIPE} = "IGNORE"; my @all = map { IO::Socket::UNIX->new($ARGV[0]) } 1..300; print "full\n";
+            while (sleep 1) { print $_ qq({"ask":"user"}\n) for @all }' "$socket"; }
+        read -r <&"${crowd[0]}"
+        fails 'busy with 256 commands' kfs ls . --timeout 1s
+        kfs ls . >"$1/listed" & list=$!
+        kill $crowd_PID; wait $list; grep -x piped "$1/listed"
+        cd /; umount "$MOUNT" || fusermount3 -u "$MOUNT""#,
+    );
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to create pid namespaces")]
+fn commands_work_across_pid_namespaces() {
+    script(
+        r#"
+        sandboxed=(unshare --pid --fork --mount-proc --kill-child)
+        kfs-mount "$MOUNT"; echo saved >"$MOUNT/file"; before=$(logins)
+        "${sandboxed[@]}" kfs flush "$MOUNT"
+        test "$("${sandboxed[@]}" kfs cat "$MOUNT/file")" = saved
+        test "$("${sandboxed[@]}" kfs cat /file)" = saved
+        test "$(logins)" = "$before"
+        umount "$MOUNT"
+
+        KFS_LINGER=0 kfs sync folder --init /synced --once
+        "${sandboxed[@]}" kfs sync folder & sync=$!
+        eventually 'kfs status folder | grep "up to date"'
+        echo new >folder/file; kfs flush folder; test "$(kfs cat /synced/file)" = new
+        kill -KILL $sync
+
+        # This mount cannot see its callers, or their groups.
+        unshare --pid --fork kfs-mount --foreground -o allow_other "$MOUNT" & mount=$!
+        eventually 'test -e "$MOUNT/file"'; kfs flush "$MOUNT"; cd "$MOUNT"
+        chmod 755 .; chown 65534:7 file; chmod 2755 file
+        setpriv --reuid 65534 --regid 65534 --groups 7 setfacl -m u:3:r file; test -g file
+        setpriv --reuid 65534 --regid 65534 --clear-groups setfacl -m u:4:r file; test ! -g file
+        cd /; umount "$MOUNT"; wait $mount"#,
+    );
+}
+
+#[test]
 #[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
 fn another_user_cannot_reach_a_login_socket() {
     script(

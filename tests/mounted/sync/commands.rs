@@ -58,7 +58,7 @@ fn a_flush_fails_while_a_file_is_half_overwritten() {
     let mut file = fs::File::create(user.home.join("a/file")).unwrap();
     file.write_all(b"half").unwrap();
     let awaited = "waiting for file: a program is overwriting it (";
-    user.fails("flush a --timeout 5s", awaited);
+    user.fails("flush a --timeout 3s", "timed out");
     let _syncer = user.start("sync a");
     eventually("the wait", || user.status("a")["pending"]["items"][0]["path"] == "file");
     user.fails("flush a --timeout 3s", &format!("timed out while {awaited}"));

@@ -13,6 +13,7 @@ use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
 use kfs_sys::socket::Channel;
 use proto::login::DeviceCredential;
+use std::time::Duration;
 
 /// The rest of a login.
 pub struct Connecting {
@@ -76,7 +77,7 @@ impl Location {
     }
 
     fn connect_through(&self, mount: &MountEntry) -> Result<Connecting> {
-        let connection = control::connect_to(mount).context("cannot use the mount's login")?;
+        let connection = control::connect_within(mount, self.timeout()).context("cannot use the mount's login")?;
         let dir = mount.mountpoint.clone();
         if !self.allows_past_mount && connection.hello().options.contains_key("at") {
             bail!("the mount on {} shows an earlier state; add --at WHEN, or give a remote path", shown(&dir));
@@ -91,6 +92,11 @@ impl Location {
             Err(ControlError::Refused { .. }) => log_in_as_user_of(mount, &self.access, "belongs to root"),
             Err(error) => Err(error).context("cannot use the mount's login; pass --brokers and --user"),
         }
+    }
+
+    /// How long the command waits for a mount, whose own setting it does not know yet.
+    pub(super) fn timeout(&self) -> Duration {
+        self.access.timeout.unwrap_or(kfs_config::DEFAULT_TIMEOUT)
     }
 
     fn borrow(

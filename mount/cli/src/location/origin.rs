@@ -12,6 +12,7 @@ use kfs_sys::mountinfo::{self, MountEntry};
 use kfs_sys::options::Source;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 pub enum Origin {
     Mount(MountEntry),
@@ -73,9 +74,9 @@ impl Origin {
     }
 
     /// Fails unless `home` is this mount's or folder's. A saved login may lead to another cluster's user of that name.
-    pub fn check_account(&self, home: &Tree) -> Result<()> {
+    pub fn check_account(&self, home: &Tree, timeout: Duration) -> Result<()> {
         let (fingerprint, advice) = match self {
-            Origin::Mount(mount) => (Some(control::connect_to(mount)?.user()?.fingerprint), ""),
+            Origin::Mount(mount) => (Some(control::connect_within(mount, timeout)?.user()?.fingerprint), ""),
             Origin::Folder { pairing, .. } => {
                 (pairing.fingerprint.clone(), ", or restart its sync if your password was reset")
             }

@@ -3,7 +3,7 @@
 //! With Kafka settings of its own, a guest sends only requests and replies through its host. Content takes its own
 //! connections, and so does everything once the host has ended. Its session continues there.
 
-use super::{Ask, ENDED, Event, STALL_TIMEOUT, reason_of};
+use super::{Ask, ENDED, Event, HEARTBEAT, reason_of};
 use crate::Loan;
 use bytes::Bytes;
 use kfs_base::mutex::lock;
@@ -13,7 +13,12 @@ use proto::log::{Appended, Consumer, LinkStatus, Log, LogError, Record, Start, T
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
+
+/// The host's connections are taken for dead if Kafka has not acknowledged the guest's first record after a heartbeat
+/// and this many round trips. They can die unnoticed, as in a sleep.
+const FIRST_ACK_ROUND_TRIPS: u32 = 4;
 
 pub(super) struct Guest {
     relay: Arc<Relay>,
@@ -33,8 +38,18 @@ struct Relay {
     waiting: Mutex<Option<BTreeMap<u64, OffsetSender>>>,
     streams: Mutex<BTreeMap<u64, Stream>>,
     status: Mutex<LinkStatus>,
+    first_ack: Mutex<FirstAck>,
     /// Why the host is gone.
     end: watch::Sender<Option<&'static str>>,
+}
+
+#[derive(Clone, Copy)]
+enum FirstAck {
+    /// It is due this long after the first append.
+    Unsent(Duration),
+    Due(Instant),
+    /// It has arrived, or the guest has no connections of its own to turn to.
+    Settled,
 }
 
 #[derive(Clone)]
@@ -45,13 +60,24 @@ struct Stream {
 }
 
 impl Guest {
-    /// `None` if no thread can start.
-    pub fn start(channel: Channel, own: Option<KafkaLog>, loan: &Loan) -> Option<Guest> {
+    /// `None` if no thread can start. The guest gives up a host that sends nothing for `silence`.
+    pub fn start(channel: Channel, own: Option<KafkaLog>, loan: &Loan, silence: Duration) -> Option<Guest> {
+        let first_ack = Mutex::new(match own {
+            Some(_) => FirstAck::Unsent(HEARTBEAT + FIRST_ACK_ROUND_TRIPS * loan.round_trip),
+            None => FirstAck::Settled,
+        });
         let (next_id, streams, status, end) = Default::default();
-        let relay =
-            Arc::new(Relay { channel, next_id, waiting: Mutex::new(Some(BTreeMap::new())), streams, status, end });
+        let relay = Arc::new(Relay {
+            channel,
+            next_id,
+            waiting: Mutex::new(Some(BTreeMap::new())),
+            streams,
+            status,
+            first_ack,
+            end,
+        });
         let receiving = Arc::clone(&relay);
-        std::thread::Builder::new().name("kfs-guest".to_owned()).spawn(move || receiving.receive()).ok()?;
+        std::thread::Builder::new().name("kfs-guest".to_owned()).spawn(move || receiving.receive(silence)).ok()?;
         Some(Guest { relay, own, brokers: loan.brokers.clone(), partition: loan.ticket.done.partition })
     }
 
@@ -71,6 +97,7 @@ impl Guest {
     }
 
     fn relay_append(&self, topic: Topic, partition: u32, value: &[u8], is_ordered: bool) -> Appended {
+        self.relay.await_first_ack();
         let id = self.relay.next_id.fetch_add(1, Ordering::Relaxed);
         let (done, failure) =
             (self.relay.call(id, &Ask::Append { id, topic, partition, is_ordered }, value), self.failure());
@@ -196,9 +223,22 @@ impl Relay {
         let _ = self.channel.send(ask);
     }
 
-    fn receive(&self) {
+    fn await_first_ack(&self) {
+        let mut first_ack = lock(&self.first_ack);
+        if let FirstAck::Unsent(limit) = *first_ack {
+            *first_ack = FirstAck::Due(Instant::now() + limit);
+        }
+    }
+
+    fn receive(&self, silence: Duration) {
         loop {
-            match self.channel.receive_with(Some(STALL_TIMEOUT)) {
+            let first_ack = *lock(&self.first_ack);
+            if let FirstAck::Due(due) = first_ack
+                && !self.channel.await_input(due.saturating_duration_since(Instant::now()))
+            {
+                return self.close(ENDED);
+            }
+            match self.channel.receive_with(Some(silence)) {
                 Ok((event, payload)) => self.handle(event, payload),
                 Err(error) => return self.close(reason_of(&error)),
             }
@@ -215,6 +255,9 @@ impl Relay {
                 dropped.into_iter().for_each(|(id, _)| self.tell(&Ask::Stop { id }));
             }
             Event::Done { id, result } => {
+                if result.is_ok() && stream(id).is_none() {
+                    *lock(&self.first_ack) = FirstAck::Settled;
+                }
                 let sender = lock(&self.waiting).as_mut().and_then(|waiting| waiting.remove(&id));
                 drop(sender.map(|sender| sender.send(result)));
             }
@@ -243,4 +286,29 @@ impl Relay {
 
 fn unsupported() -> LogError {
     LogError::Refused { tried: "serve a borrowed login".to_owned(), reason: "only servers make this call".to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn a_live_host_whose_connections_are_dead_is_given_up() {
+        for is_acknowledged in [false, true] {
+            let (near, far) = UnixStream::pair().unwrap();
+            let host = Channel::new(far);
+            let (next_id, waiting, streams, status, end) = Default::default();
+            let first_ack = Mutex::new(FirstAck::Unsent(Duration::ZERO));
+            let relay = Relay { channel: Channel::new(near), next_id, waiting, streams, status, first_ack, end };
+            relay.await_first_ack();
+            host.send(&Event::Alive(LinkStatus::default())).unwrap();
+            if is_acknowledged {
+                host.send(&Event::Done { id: 0, result: Ok(0) }).unwrap();
+            }
+            relay.receive(Duration::from_millis(100));
+            let reason = if is_acknowledged { super::super::TIMED_OUT } else { ENDED };
+            assert_eq!(*relay.end.borrow(), Some(reason));
+        }
+    }
 }

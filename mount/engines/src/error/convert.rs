@@ -6,6 +6,7 @@ use kfs_base::print::PrintError;
 use kfs_client::{AccountError, CallError, ConnectError, LostChanges, Unconfirmed};
 use kfs_config::ConfigError;
 use kfs_config::invitation::InvitationError;
+use kfs_sys::control::ControlError;
 use proto::keys::KeyFileError;
 use proto::log::LogError;
 use std::io;
@@ -83,6 +84,21 @@ impl From<Busy> for Error {
     }
 }
 
+impl From<ControlError> for Error {
+    fn from(error: ControlError) -> Error {
+        let kind = match error {
+            ControlError::Busy(_) | ControlError::Silent { .. } => Kind::Login(Cause::Transient),
+            ControlError::NoDaemon(_)
+            | ControlError::Mute(_)
+            | ControlError::Dir { .. }
+            | ControlError::Refused { .. }
+            | ControlError::Broken { .. }
+            | ControlError::Mounts(_) => Kind::Other,
+        };
+        Error::with_source(kind, error)
+    }
+}
+
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Error {
         Error::with_source(Kind::Config, error)
@@ -145,7 +161,6 @@ without_kind!(
     kfs_client::KeyError,
     kfs_base::print::report::ReportError,
     kfs_sys::attach::AttachError,
-    kfs_sys::control::ControlError,
     kfs_sys::daemon::DaemonError,
     kfs_sys::options::OptionError,
     kfs_sys::options::SourceError,

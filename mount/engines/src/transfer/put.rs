@@ -16,7 +16,7 @@ use super::sources::open_file;
 use super::stream::Stream;
 use super::upload::{Block, Inherit, LocalSource, MAX_SMALL_BYTES, Overwrite, Target, Uploaded, Uploader};
 use super::{ResumeKey, is_large, read_chunk, with_path};
-use crate::error::{self, Context, Error, Result, bail, ensure, message};
+use crate::error::{self, Error, Result, bail, ensure, message};
 use crate::job::plan::{Existing, Facts, Kind};
 use crate::job::{Copied, Node, Place, Selection, Source, Step};
 use crate::remote::{Remote, Tree, pipeline};

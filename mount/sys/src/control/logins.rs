@@ -44,6 +44,7 @@ pub fn connect_all(key: &str) -> impl Iterator<Item = Channel> {
 /// `None` also if the process is suspended, as by Ctrl-Z.
 pub fn connect(path: &Path) -> Option<Channel> {
     let Connecting { stream, pid, .. } = Connecting::connect(path, rustix::process::geteuid().as_raw()).ok()?;
-    let is_suspended = crate::process::stat(pid.as_raw_pid() as u32).is_ok_and(|stat| stat.state == 'T');
+    let is_suspended =
+        pid.is_some_and(|pid| crate::process::stat(pid.as_raw_pid() as u32).is_ok_and(|stat| stat.state == 'T'));
     (!is_suspended).then(|| Channel::new(stream))
 }

@@ -84,6 +84,7 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kfs_engines::error;
     use std::os::unix::fs::FileExt;
 
     #[test]
