@@ -58,12 +58,9 @@ pub fn conclude(result: Result<()>, is_comparison: bool) -> ExitCode {
     })
 }
 
-/// The error's message and hint.
+/// The error's message and hints.
 pub fn text(error: &Error) -> String {
-    match error.hint() {
-        Some(hint) => format!("{error:#}; {}", hints::words(hint)),
-        None => format!("{error:#}"),
-    }
+    hints::append(format!("{error:#}"), error.hints())
 }
 
 /// The kind's name in JSON, and its detailed exit code.

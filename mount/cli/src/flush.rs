@@ -34,7 +34,7 @@ pub(super) fn run(args: &FlushArgs) -> Result<()> {
 fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     let (deadline, (sender, found)) = (Instant::now() + timeout, mpsc::channel());
     // Search on another thread, because resolving a path inside a mount can block on the server.
-    let finder = std::thread::Builder::new().spawn(move || drop(sender.send(find(&dir))))?;
+    let finder = std::thread::Builder::new().spawn(move || drop(sender.send(find(&dir, timeout))))?;
     let target = found.recv_timeout(timeout).ok().context("timed out while looking for its mount; see `kfs status`")?;
     // Join the thread, because loading a configuration may set environment variables, which needs a single thread.
     let _ = finder.join();
@@ -83,7 +83,7 @@ fn wait_for_predecessors(mount: &Hello, deadline: Instant) -> Result<bool> {
     Ok(!all.is_empty())
 }
 
-fn find(dir: &Path) -> Result<Target> {
+fn find(dir: &Path, timeout: Duration) -> Result<Target> {
     // Retry after a timeout, because the mount's `timeout=` may be shorter than `--timeout`.
     let origin = loop {
         match Origin::containing(dir) {
@@ -93,7 +93,7 @@ fn find(dir: &Path) -> Result<Target> {
     };
     let connection = match origin {
         Some(Origin::Folder { dir, .. }) => return Ok(Target::Folder(dir)),
-        Some(Origin::Mount(mount)) => control::connect_to(&mount)?,
+        Some(Origin::Mount(mount)) => control::connect_within(&mount, timeout)?,
         // A detached mount may still be sending.
         None => control::connect_for(dir)
             .ok()

@@ -3,6 +3,10 @@
 use kfs_base::consent::ADD_YES;
 use kfs_engines::error::Hint;
 
+pub fn append(text: String, hints: &[Hint]) -> String {
+    hints.iter().fold(text, |text, hint| format!("{text}; {}", words(hint)))
+}
+
 pub fn words(hint: &Hint) -> String {
     match hint {
         Hint::Consent { alternative: None } => ADD_YES.into(),

@@ -104,7 +104,7 @@ pub(super) fn run(mut args: StatusArgs) -> Result<()> {
     }
     let mut failed = None;
     for dir in unresponsive {
-        kfs_base::errln!("kfs: {}", control::ControlError::Mute(dir));
+        kfs_base::errln!("kfs: {}", control::unresponsive(dir, &[rustix::process::geteuid().as_raw()]));
     }
     for mut connection in connections {
         match show(&mut connection, &args) {

@@ -62,8 +62,8 @@ impl Reporter for Terminal {
         self.bars.suspend(|| kfs_base::errln!("kfs: {text}"));
     }
 
-    fn advise(&self, text: String, hint: Hint) {
-        self.notice(format!("{text}; {}", hints::words(&hint)));
+    fn advise(&self, text: String, hints: &[Hint]) {
+        self.notice(hints::append(text, hints));
     }
 
     fn failure(&self, error: &Error) {

@@ -17,7 +17,7 @@ use std::fmt::{self, Debug, Display};
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// `{}` prints the outermost message, and `{:#}` its causes too. Neither prints the hint.
+/// `{}` prints the outermost message, and `{:#}` its causes too. Neither prints the hints.
 pub struct Error(Box<Details>);
 
 struct Details {
@@ -25,7 +25,7 @@ struct Details {
     path: Option<String>,
     /// The message and its causes.
     source: anyhow::Error,
-    hint: Option<Hint>,
+    hints: Vec<Hint>,
     has_advice: bool,
     errno: Option<i32>,
 }
@@ -63,8 +63,8 @@ impl Error {
         self.0.path.as_deref()
     }
 
-    pub fn hint(&self) -> Option<&Hint> {
-        self.0.hint.as_ref()
+    pub fn hints(&self) -> &[Hint] {
+        &self.0.hints
     }
 
     /// Whether the message ends with what to do.
@@ -89,7 +89,7 @@ impl Error {
     }
 
     pub fn with_hint(mut self, hint: Hint) -> Error {
-        self.0.hint = Some(hint);
+        self.0.hints.push(hint);
         self
     }
 
@@ -107,7 +107,7 @@ impl Error {
 
     pub(crate) fn with_source(kind: Kind, source: impl Into<anyhow::Error>) -> Error {
         let source = source.into();
-        Error(Box::new(Details { kind, path: None, source, hint: None, has_advice: false, errno: None }))
+        Error(Box::new(Details { kind, path: None, source, hints: Vec::new(), has_advice: false, errno: None }))
     }
 }
 

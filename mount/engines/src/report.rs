@@ -13,14 +13,14 @@ pub trait Reporter: Send + Sync {
     /// One line for the user, with names already escaped.
     fn notice(&self, text: String);
 
-    /// A notice that a command continues with the hint.
-    fn advise(&self, text: String, _: Hint) {
+    /// A notice that a command continues with the hints.
+    fn advise(&self, text: String, _: &[Hint]) {
         self.notice(text);
     }
 
     /// One path has failed, and the command continues.
     fn failure(&self, error: &Error) {
-        self.notice(format!("{error:#}"));
+        self.advise(format!("{error:#}"), error.hints());
     }
 
     /// Fails unless the user consents to a loss. `effect` is a clause such as "this deletes 3 files".

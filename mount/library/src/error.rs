@@ -182,7 +182,7 @@ fn cause_kind(cause: Cause) -> ErrorKind {
         Cause::Refused(refusal) => refusal_kind(refusal),
         Cause::WrongLogin | Cause::LoginRefused => ErrorKind::LoginRefused,
         Cause::NoShare => ErrorKind::NotFound,
-        Cause::NoTopic => ErrorKind::Config,
+        Cause::Config => ErrorKind::Config,
         Cause::Incompatible => ErrorKind::Unsupported,
         Cause::Unreadable => ErrorKind::Unreadable,
         Cause::Other => ErrorKind::Other,

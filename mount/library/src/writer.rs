@@ -278,7 +278,7 @@ async fn upload(
         is_paused = matches!(block, Some(Block::Pause));
         engines::ok(block)
     };
-    store(namespace, target, intent, next, async || amendments.receive().await, &allowance).await
+    store(namespace, target, intent, next, async || amendments.receive().await, allowance).await
 }
 
 /// Uploads blocks until `next` returns `None`, applies amendments likewise, and publishes the result.
@@ -288,15 +288,18 @@ pub(super) async fn store(
     intent: Intent,
     next: impl AsyncFnMut() -> engines::Result<Option<Block>>,
     mut next_amendment: impl AsyncFnMut() -> engines::Result<Option<Amendment>>,
-    allowance: &Allowance<'_>,
+    allowance: Allowance<'_>,
 ) -> engines::Result<Attr> {
     let uploader = &namespace.uploader;
     let since = uploader.client.durability().mark();
     let sent = if intent == Intent::Append { &target.for_append() } else { target };
     // Without a resume key, a failure removes the temporary file.
-    let mut uploaded = uploader.send(sent, None, None, next, allowance, &ProgressBar::hidden()).await?;
+    let mut uploaded = uploader.send(sent, None, None, next, &allowance, &ProgressBar::hidden()).await?;
+    let mut allowance = Some(allowance);
     let complete = async {
         while let Some(amendment) = next_amendment().await? {
+            // An amended file can wait long for its commit, and must not hold up other uploads meanwhile.
+            allowance.take();
             match amendment {
                 Amendment::Patches(patches) => uploader.patch(&mut uploaded, target, &patches).await?,
                 Amendment::Truncate(size) => uploaded.truncate(size),

@@ -43,6 +43,8 @@ class Draft:
         if seekable := self._spool or self._patched:
             return seekable.tell()
         if self._start is None:
+            if self.is_finished:
+                raise ValueError(f"{self.path}: the file is closed")
             old = Tree(self.login, None).lookup(self.path)
             self._start = 0 if old is None else old["size"]
         return self._start + self._written_bytes

@@ -3,6 +3,7 @@
 import os
 from typing import Any
 
+from fsspec.config import apply_config
 from fsspec.spec import _Cached
 
 from ._child import Login
@@ -12,6 +13,7 @@ _FILE_OPTIONS = ("credential", "password_file", "config")
 
 class Cached(_Cached):
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        kwargs = apply_config(cls, kwargs)
         files = [os.path.expanduser(kwargs[name]) for name in _FILE_OPTIONS if kwargs.get(name) is not None]
         # The meaning of `at="1h ago"` or of a relative path changes over time.
         if kwargs.get("at") is not None or not all(map(os.path.isabs, files)):

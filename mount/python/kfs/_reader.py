@@ -22,6 +22,8 @@ _READ_AHEAD_FACTOR = 4
 _STREAM_AFTER_BYTES = 8 << 20
 #: The child needs a thread and megabytes for each file whose reply waits for Python, so only this many get one.
 _MAX_STREAMS = 32
+#: A file that is read in order for this long gets one anyway, because the others may be idle.
+_LONG_RUN_BYTES = 2 << 20
 #: A reply of this size fits into the socket.
 _SOCKET_BYTES = 96 << 10
 
@@ -187,7 +189,7 @@ class _Download(io.RawIOBase):
         _streams.discard(self)
         if self.reads_to_end:
             end = self.info["size"]
-        elif is_sequential and len(_streams) >= _MAX_STREAMS:
+        elif is_sequential and run < _LONG_RUN_BYTES and len(_streams) >= _MAX_STREAMS:
             end = max(end, offset + _SOCKET_BYTES)
         elif is_sequential:
             _streams.add(self)

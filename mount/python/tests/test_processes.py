@@ -143,7 +143,7 @@ def test_an_interrupted_removal_stops(fs, top):
         channel.send("info", path=top, at=None)
     finally:
         os.kill(child, signal.SIGCONT)
-    assert "cancelled" in channel.receive()[0]["error"][1]
+    assert "cancelled" in channel.receive()[0]["error"][2]
     channel.close()
     assert len(fs.ls(f"{top}/tree")) == 5
 

@@ -328,6 +328,17 @@ def test_random_seeks_and_truncations_match_a_disk(fs, path, tmp_path, seed, sca
     assert fs.cat(path) == (tmp_path / "file").read_bytes()
 
 
+def test_patched_files_that_await_their_commit_hold_up_no_other(fs, top):
+    with fs.transaction:
+        for number in range(20):
+            with fs.open(f"{top}/{number}", "wb") as file:
+                file.write(noise(500_000))
+                file.seek(0)
+                file.write(b"header")
+                file.truncate(10)
+    assert set(fs.cat(f"{top}/*").values()) == {b"header" + noise(500_000)[6:10]}
+
+
 def test_a_repeated_append_is_one_write_and_follows_the_path(fs, top, dev):
     def append(content):
         with fs.open(f"{top}/run/log", "ab") as file:

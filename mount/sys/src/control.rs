@@ -304,6 +304,7 @@ fn socket_prefix(mountpoint: &Path) -> String {
 pub struct Connection {
     channel: Channel,
     hello: Hello,
+    socket: PathBuf,
     process: Option<OwnedFd>,
 }
 
@@ -337,14 +338,27 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     }
 }
 
-fn unresponsive(mountpoint: PathBuf, owners: &[u32]) -> ControlError {
+/// Why the mount does not answer. `owners` are the users whose daemon may serve it.
+pub fn unresponsive(mountpoint: PathBuf, owners: &[u32]) -> ControlError {
     let prefix = socket_prefix(&mountpoint);
-    let is_listening = |uid: &u32| {
-        let mut attempts =
-            run_dirs(*uid).flat_map(|dir| sockets(&dir, &prefix, "sock")).map(|path| Connecting::connect(&path, *uid));
-        attempts.any(|attempt| attempt.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock))
-    };
-    if owners.iter().any(is_listening) { ControlError::Busy(mountpoint) } else { ControlError::Mute(mountpoint) }
+    let is_served =
+        |uid: &u32| run_dirs(*uid).flat_map(|dir| sockets(&dir, &prefix, "sock")).any(|path| is_listening(&path, *uid));
+    if owners.iter().any(is_served) { ControlError::Busy(mountpoint) } else { ControlError::Mute(mountpoint) }
+}
+
+/// Whether a process accepts connections there, now or once it is less busy.
+fn is_listening(socket: &Path, uid: u32) -> bool {
+    Connecting::connect(socket, uid).err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+fn stops_listening(socket: &Path, deadline: Instant) -> bool {
+    while is_listening(socket, rustix::process::geteuid().as_raw()) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(BUSY_POLL);
+    }
+    true
 }
 
 /// [`connect_to`] that waits about `timeout` for a paused or busy daemon.
@@ -434,6 +448,7 @@ fn connect_responsive(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<C
 /// A connection whose greeting has not been read yet.
 struct Connecting {
     stream: UnixStream,
+    socket: PathBuf,
     pid: Option<rustix::process::Pid>,
     process: Option<OwnedFd>,
 }
@@ -457,7 +472,7 @@ impl Connecting {
             peer.pid.and_then(|pid| rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok());
         let stream = UnixStream::from(socket);
         stream.set_nonblocking(false)?;
-        Ok(Self { stream, pid: peer.pid, process })
+        Ok(Self { stream, socket: path.to_owned(), pid: peer.pid, process })
     }
 
     fn hello(self, deadline: Instant) -> io::Result<Connection> {
@@ -466,7 +481,7 @@ impl Connecting {
         if hello.version != VERSION {
             return Err(io::Error::other(format!("unsupported control protocol version {}", hello.version)));
         }
-        Ok(Connection { channel, hello, process: self.process })
+        Ok(Connection { channel, hello, socket: self.socket, process: self.process })
     }
 }
 
@@ -544,9 +559,9 @@ impl Connection {
 
     /// Waits at most `timeout` for the daemon to exit, and returns whether it has.
     pub fn wait_for_end(&self, timeout: Duration) -> bool {
-        // Without a pidfd, the daemon had already exited or is in another pid namespace. Its end closes the socket too.
-        let Some(process) = &self.process else { return self.channel.await_input(timeout) };
         let deadline = Instant::now() + timeout;
+        // Without a pidfd, the daemon had already exited or is in another pid namespace.
+        let Some(process) = &self.process else { return stops_listening(&self.socket, deadline) };
         loop {
             let left = deadline.saturating_duration_since(Instant::now()).as_millis();
             let mut poll = libc::pollfd { fd: process.as_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };

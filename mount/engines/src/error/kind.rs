@@ -100,7 +100,8 @@ pub enum Cause {
     WrongLogin,
     LoginRefused,
     NoShare,
-    NoTopic,
+    /// A setting is invalid, or a topic is missing.
+    Config,
     /// The servers or this client need an upgrade.
     Incompatible,
     Unreadable,
@@ -224,17 +225,15 @@ impl Cause {
             ConnectError::OldServers { .. } | ConnectError::OldClient => Cause::Incompatible,
             ConnectError::NoServer { .. } | ConnectError::Lender { .. } => Cause::Transient,
             ConnectError::Log(error) => Cause::of_log(error),
-            ConnectError::Protocol { .. }
-            | ConnectError::Keys { .. }
-            | ConnectError::Settings { .. }
-            | ConnectError::Left { .. } => Cause::Other,
+            ConnectError::Settings { .. } => Cause::Config,
+            ConnectError::Protocol { .. } | ConnectError::Keys { .. } | ConnectError::Left { .. } => Cause::Other,
         }
     }
 
     pub fn of_log(error: &LogError) -> Cause {
         match error {
             LogError::Refused { .. } => Cause::LoginRefused,
-            LogError::NoTopic { .. } => Cause::NoTopic,
+            LogError::NoTopic { .. } => Cause::Config,
             LogError::TooLarge { .. } => Cause::Other,
             _ => Cause::Transient,
         }

@@ -75,7 +75,7 @@ mod tests {
         damage::for_each(&file, 60, |_| {
             assert!(check(&forged, None).is_err());
             if let Err(error) = check(&bob, None) {
-                assert_explains(&format!("{error:#}; {:?}", error.hint()), &file, "PassFingerprint");
+                assert_explains(&format!("{error:#}; {:?}", error.hints()), &file, "PassFingerprint");
                 assert!(!error.to_string().contains("has changed"));
             }
             check(&bob, Some(&bob.fingerprint())).unwrap().save().unwrap();

@@ -113,7 +113,7 @@ impl Transfer<'_> {
         let source = self.add_scope(top, meta.into(), stream);
         if is_symlink && source.is_some() {
             let notice = format!("{name} is a symlink, so only the link is stored");
-            self.job.reporter.advise(notice, Hint::UploadLinkTarget);
+            self.job.reporter.advise(notice, &[Hint::UploadLinkTarget]);
         }
         Ok(source)
     }

@@ -66,7 +66,7 @@ impl Unfinished {
 
     pub fn begin(&self, options: Options<'_>, reporter: &dyn Reporter) {
         if (options.update || options.delete || options.move_after.is_some()) && options.target == TargetMode::Auto {
-            reporter.advise("creating the target".into(), Hint::NameExactTarget);
+            reporter.advise("creating the target".into(), &[Hint::NameExactTarget]);
         }
         // `identify` reports a failure.
         self.file.iter().for_each(|file| drop(write(file, "")));
@@ -78,7 +78,8 @@ impl Unfinished {
             && !self.is_exact
         {
             let file = shown(file);
-            reporter.advise(format!("cannot record this transfer's target in {file}: {error}"), Hint::NameExactTarget);
+            reporter
+                .advise(format!("cannot record this transfer's target in {file}: {error}"), &[Hint::NameExactTarget]);
         }
     }
 

@@ -64,7 +64,7 @@ impl Lists<'_> {
                 let allowance = namespace.flow.admit(content.len() as u64).await;
                 let mut chunks = content.chunks(CHUNK_BYTES);
                 let next = async || Ok(chunks.next().map(|chunk| Block::Data(chunk.to_vec())));
-                namespace.durably(writer::store(&namespace, &target, intent, next, async || Ok(None), &allowance)).await
+                namespace.durably(writer::store(&namespace, &target, intent, next, async || Ok(None), allowance)).await
             };
             let write = async |index: usize| named(files[index].0.as_os_str(), write(index).await);
             self.each(files.len(), |index| [files[index].0.as_os_str()], write, failures).await

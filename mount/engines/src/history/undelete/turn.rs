@@ -14,7 +14,7 @@ pub struct Turn<'a> {
     /// The number of paths that have finished.
     finished: &'a watch::Sender<usize>,
     index: usize,
-    held: Mutex<Vec<String>>,
+    held: Mutex<Vec<(String, Vec<Hint>)>>,
 }
 
 impl<'a> Turn<'a> {
@@ -27,13 +27,17 @@ impl<'a> Turn<'a> {
     }
 
     fn flush(&self) {
-        lock(&self.held).drain(..).for_each(|text| self.reporter.notice(text));
+        lock(&self.held).drain(..).for_each(|(text, hints)| self.reporter.advise(text, &hints));
     }
 }
 
 impl Reporter for Turn<'_> {
     fn notice(&self, text: String) {
-        lock(&self.held).push(text);
+        self.advise(text, &[]);
+    }
+
+    fn advise(&self, text: String, hints: &[Hint]) {
+        lock(&self.held).push((text, hints.to_vec()));
         if self.has_come() {
             self.flush();
         }
@@ -44,7 +48,7 @@ impl Reporter for Turn<'_> {
             self.flush();
             self.reporter.failure(error);
         } else {
-            self.notice(format!("{error:#}"));
+            self.advise(format!("{error:#}"), error.hints());
         }
     }
 

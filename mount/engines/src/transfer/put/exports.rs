@@ -123,7 +123,7 @@ mod tests {
         std::os::unix::fs::symlink(&outbox, &link).unwrap();
         let writable = vec![Export { path: outbox, crosses_mounts: false }];
         let exports = Exports { writable, mounts: mountinfo::read().unwrap() };
-        assert_eq!(exports.check(&link).unwrap_err().hint(), Some(&Hint::AllowNfsExport));
+        assert_eq!(exports.check(&link).unwrap_err().hints(), [Hint::AllowNfsExport]);
         exports.check(dir.path()).unwrap();
     }
 }

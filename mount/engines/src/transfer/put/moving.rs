@@ -210,7 +210,7 @@ impl Mover {
             source.check(blocks.digest())?;
             uploader.publish(uploaded, &target).await?;
             if old.is_some() {
-                put.job.reporter.advise(format!("replaced {}", shown(path)), Hint::KeepExistingFiles);
+                put.job.reporter.advise(format!("replaced {}", shown(path)), &[Hint::KeepExistingFiles]);
             }
             chunks
         };
