@@ -115,7 +115,11 @@ fn a_revoked_device_loses_access_and_keeps_its_unsent_data() {
         assert_eq!(fs::read(other.join("draft")).unwrap(), b"");
 
         lost.login(user, "found").finish().unwrap();
-        assert_eq!(fs::read(lost.mount().join("draft")).unwrap(), b"unsent");
+        // The journal has the write, unless the mount had already learnt of the revocation and saved it as a conflict.
+        let replayed = fs::read_to_string(lost.mount().join("draft")).unwrap();
+        lost.kfs(&["recover"]).arg(lost.home.join("recovered")).finish().unwrap();
+        let recovered = fs::read_to_string(lost.home.join("recovered/draft")).unwrap_or_default();
+        assert_eq!(replayed + &recovered, "unsent");
     });
 }
 
