@@ -238,10 +238,8 @@ fn flush_and_sync_wait_for_a_share() {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root, to whose mounts the kernel passes syncfs")]
 fn sync_of_the_filesystem_stores_open_files() {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    let version = Vec::from_iter(release.split('.').take(2).map(|number| number.parse::<u32>().unwrap()));
-    if version < vec![7, 3] {
-        return eprintln!("SKIPPED: Linux {release} may not pass syncfs to FUSE");
+    if fuse_minor_version() < 47 {
+        return eprintln!("SKIPPED: this kernel passes no syncfs to FUSE");
     }
     let mut cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("ann").unwrap();
@@ -253,6 +251,22 @@ fn sync_of_the_filesystem_stores_open_files() {
         kill -CONT $server; exec 3>&-; kfs flush ."#;
     let body = format!("server={}\n{body}", cluster.server().pid());
     script(&cluster, "ann", mount.path(), &body);
+}
+
+/// Reads the kernel's greeting to a mount that never answers.
+fn fuse_minor_version() -> u32 {
+    use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+    use std::{ffi::CString, io::Read, os::fd::AsRawFd};
+    const MINOR_OFFSET: usize = 44;
+    let dir = Scratch::new("fuse-version");
+    let mut device = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
+    let options = CString::new(format!("fd={},rootmode=40000,user_id=0,group_id=0", device.as_raw_fd())).unwrap();
+    mount("probe", dir.path(), "fuse", MountFlags::empty(), options.as_c_str()).unwrap();
+    let mut greeting = vec![0; 1 << 20];
+    assert!(device.read(&mut greeting).unwrap() > MINOR_OFFSET);
+    drop(device);
+    unmount(dir.path(), UnmountFlags::DETACH).unwrap();
+    u32::from_ne_bytes(*greeting[MINOR_OFFSET..].first_chunk().unwrap())
 }
 
 #[test]

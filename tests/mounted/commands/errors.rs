@@ -14,7 +14,7 @@ enum Call {
     Read(&'static str),
     ReadPast(&'static str),
     Write(&'static str),
-    CreateDirs(&'static str),
+    CreateNew(&'static str),
     Rename(&'static str, &'static str),
     RemoveTree(&'static str),
 }
@@ -24,7 +24,7 @@ type Row = (Call, ErrorKind, &'static str, i32, &'static str);
 
 const REFUSALS: [Row; 10] = [
     (Call::Read("/absent"), ErrorKind::NotFound, "not_found", 3, "FileNotFoundError ENOENT"),
-    (Call::CreateDirs("/dir/file"), ErrorKind::AlreadyExists, "other", 1, "FileExistsError EEXIST"),
+    (Call::CreateNew("/dir/file"), ErrorKind::AlreadyExists, "other", 1, "FileExistsError EEXIST"),
     (Call::Write("/dir/file/below"), ErrorKind::NotADirectory, "other", 1, "NotADirectoryError ENOTDIR"),
     (Call::Read("/dir"), ErrorKind::IsADirectory, "other", 1, "IsADirectoryError EISDIR"),
     (Call::Rename("/dir", "/dir/sub/inner"), ErrorKind::InvalidInput, "other", 1, "OSError EINVAL"),
@@ -110,7 +110,7 @@ impl Call {
             Call::Read(path) => kfs.read(path).map(drop),
             Call::ReadPast(path) => kfs.at("2001-01-01").open_file(path).map(drop),
             Call::Write(path) => kfs.write(path, vec![1; TWO_MIB]),
-            Call::CreateDirs(path) => kfs.create_dir_all(path),
+            Call::CreateNew(path) => kfs.create_new(path).map(drop),
             Call::Rename(from, to) => kfs.rename(from, to),
             Call::RemoveTree(path) => kfs.remove_all(path),
         }
@@ -121,7 +121,7 @@ impl Call {
             Call::Read(path) => format!("get --json {path} copy"),
             Call::ReadPast(path) => format!("get --json {path} copy --at 2001-01-01"),
             Call::Write(path) => format!("put --json large {path}"),
-            Call::CreateDirs(path) => format!("mkdir -p {path}"),
+            Call::CreateNew(path) => format!("mkdir {path}"),
             Call::Rename(from, to) => format!("mv {from} {to}"),
             Call::RemoveTree(path) => format!("rm -r {path}"),
         }
@@ -132,7 +132,7 @@ impl Call {
             Call::Read(path) => format!("cat_file('{path}')"),
             Call::ReadPast(path) => format!("cat_file('{path}', at='2001-01-01')"),
             Call::Write(path) => format!("pipe_file('{path}', b'1' * {TWO_MIB})"),
-            Call::CreateDirs(path) => format!("makedirs('{path}', exist_ok=True)"),
+            Call::CreateNew(path) => format!("open('{path}', 'xb')"),
             Call::Rename(from, to) => format!("mv('{from}', '{to}')"),
             Call::RemoveTree(path) => format!("rm('{path}', recursive=True)"),
         }

@@ -153,7 +153,7 @@ fn a_command_without_a_login_waits_for_a_paused_or_busy_mount() {
         pid=$(kfs status --json . | grep -o '"pid":[0-9]*' | head -1 | cut -d: -f2)
         mkfifo "$1/input"; kfs put - piped <"$1/input" & put=$!
         exec 3>"$1/input"; head -c 2000000 /dev/urandom >&3
-        kill -STOP $pid; sleep 6; kill -CONT $pid
+        cd /; kill -STOP $pid; sleep 6; kill -CONT $pid; cd "$MOUNT"
         exec 3>&-; wait $put; test "$(stat -c %s piped)" = 2000000
 
         socket=$(for link in $(readlink /proc/$pid/fd/* | tr -dc '0-9\n'); do grep " $link /.*\.sock$" /proc/net/unix; done |
