@@ -16,6 +16,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 const MAX_FILES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// How often an append starts again because someone else has created its file first.
+const MAX_LOST_RACES: u32 = 8;
 
 /// The files that were last opened for appending, by path.
 pub struct Appends(Mutex<LruCache<OsString, AppendedFile>>);
@@ -46,14 +48,23 @@ impl Kfs {
         lock(&self.connection.appends.0).contains(path.as_os_str())
     }
 
-    /// Appends `content`, and returns when it is durable.
-    pub(crate) fn append(&self, path: &Path, mode: u32, content: &[u8]) -> Result<()> {
-        if (1..=MAX_SMALL_BYTES).contains(&content.len()) && self.append_at_once(path.as_os_str(), content)? {
+    /// Appends `content`, and returns when it is durable. `opened` is an unused writer for `path`.
+    pub(crate) fn append(&self, path: &Path, mode: u32, mut opened: Option<Writer>, content: &[u8]) -> Result<()> {
+        let is_small = (1..=MAX_SMALL_BYTES).contains(&content.len());
+        if opened.is_none() && is_small && self.append_at_once(path.as_os_str(), content)? {
             return Ok(());
         }
-        let mut writer = self.open_late_append(path, mode)?;
-        writer.write_all(content)?;
-        writer.commit()
+        let mut lost_races = 0;
+        loop {
+            let mut writer = opened.take().map_or_else(|| self.open_late_append(path, mode), Ok)?;
+            writer.write_all(content)?;
+            match writer.commit() {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists && lost_races < MAX_LOST_RACES => {
+                    lost_races += 1
+                }
+                result => return result,
+            }
+        }
     }
 
     /// Does the lookup that the start of an append has skipped.

@@ -7,6 +7,7 @@ use crate::error::{error_at, located};
 use kfs_base::mutex::lock;
 use kfs_client::LossMark;
 use kfs_client::connect::{Access, Login, load_config};
+use kfs_client::content::ChunkCache;
 use kfs_client::lending::borrow_or_connect;
 use kfs_engines::error::{self as engines, Kind, ensure, message};
 use kfs_engines::moves::Crossings;
@@ -24,6 +25,9 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 
+/// The memory that all open files share for the chunks that they have read in part.
+const CACHE_BYTES: usize = 64 << 20;
+
 pub struct Connection {
     home: Remote,
     login: Login,
@@ -31,6 +35,7 @@ pub struct Connection {
     pub uploaders: Uploaders,
     pub uploads: Uploads,
     pub appends: Appends,
+    pub chunks: Arc<ChunkCache>,
     pub crossings: Crossings,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
@@ -78,6 +83,7 @@ impl Connection {
             },
             uploads: Uploads::new(runtime.handle().clone())?,
             appends: Appends::default(),
+            chunks: ChunkCache::new(CACHE_BYTES),
             crossings: Crossings::default(),
             namespaces: Mutex::default(),
             logout: Once::new(),

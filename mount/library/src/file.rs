@@ -58,7 +58,7 @@ impl fmt::Debug for File {
     }
 }
 
-pub(super) async fn pin(entry: Entry) -> engines::Result<PinnedFile> {
+pub(super) async fn pin(entry: Entry, connection: &Connection) -> engines::Result<PinnedFile> {
     ensure_file(&entry)?;
-    PinnedFile::open(entry).await
+    PinnedFile::open(entry, &connection.chunks).await
 }

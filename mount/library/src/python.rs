@@ -27,6 +27,7 @@ use std::thread;
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::sync::Semaphore;
 
 /// Must equal `PROTOCOL` in `_child.py`. Raise both with any change to the messages.
 const PROTOCOL: u32 = 7;
@@ -36,6 +37,8 @@ const MAX_REQUEST_BYTES: usize = 256 << 20;
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A request can wait for as long as Python does, so each needs a thread. The limit on descriptors bounds them.
 const MAX_THREADS: usize = 1 << 20;
+/// Python does not wait for the end of a closed file, so it could start thousands of threads at once.
+static CLOSING: Semaphore = Semaphore::const_new(16);
 /// After this, the session expires instead.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -103,8 +106,9 @@ async fn serve_channel(
     loop {
         // SAFETY: the borrowed descriptor stays open and the same while it is registered.
         let watched = unsafe { AsyncFd::register_with_interest(channel.as_fd(), Interest::READABLE) }?;
-        drop(watched.readable().await?);
+        let is_closed = watched.readable().await?.ready().is_read_closed();
         drop(watched);
+        let _turn = if is_closed { CLOSING.acquire().await.ok() } else { None };
         // After a failure, that thread drops the stream, which waits for its upload.
         let work = move || answer(&channel, &mut stream).map(|()| (channel, stream, answer));
         (channel, stream, answer) = tokio::task::spawn_blocking(work).await??;

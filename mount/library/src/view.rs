@@ -200,12 +200,12 @@ impl View {
     async fn open_pinned(&self, home: &Tree, path: &OsStr, mut entry: Entry) -> engines::Result<PinnedFile> {
         const RETRIES: usize = 3;
         for _ in 0..RETRIES {
-            match pin(entry).await {
+            match pin(entry, &self.connection).await {
                 Err(error) if public_kind(error.kind()) == ErrorKind::Changed => entry = self.open(home, path).await?,
                 file => return file,
             }
         }
-        pin(entry).await
+        pin(entry, &self.connection).await
     }
 
     /// Lists the directory at `path`, which `dir` may have opened already.

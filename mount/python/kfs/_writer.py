@@ -56,15 +56,15 @@ class Writer(io.BufferedIOBase):
         return "+" in self.mode
 
     def seekable(self) -> bool:
-        # False makes libraries stream. In an append, TextIOWrapper needs True to omit the byte order mark.
-        return "+" in self.mode or "a" in self.mode
+        # Without this, TextIOWrapper has no `tell`, and cannot know whether to write a byte order mark.
+        return True
 
     def tell(self) -> int:
         return self._draft.tell()
 
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
         # zipfile tries a seek to choose its format, and streams if that fails.
-        if self.mode == "ab" or (not self.seekable() and _stack.is_called_by("zipfile")):
+        if self.mode == "ab" or (not self.readable() and _stack.is_called_by("zipfile")):
             raise io.UnsupportedOperation(f"{self.path}: cannot seek in mode {self.mode}; open it with r+b or w+b")
         self._ensure_open()
         with self._draft.seekable() as file:

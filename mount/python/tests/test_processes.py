@@ -49,6 +49,8 @@ def test_open_files_hold_no_threads(fs, top):
             files.callback(writer.discard)
             writer.write(b"text")
         assert len(list(tasks.iterdir())) < 100
+    assert fs.exists(top)
+    assert len(list(tasks.iterdir())) < 100
 
 
 def test_a_filesystem_is_reused_unless_its_meaning_can_change(fs, top, tmp_path, dev, monkeypatch):

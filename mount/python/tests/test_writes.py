@@ -211,6 +211,22 @@ def test_appended_text_has_one_byte_order_mark(fs, top):
     assert fs.cat(f"{top}/file") == "ab".encode("utf-8-sig")
 
 
+@pytest.mark.parametrize("mode", ["w", "x", "a"])
+def test_new_text_has_a_byte_order_mark_and_a_position(fs, top, mode):
+    with fs.open(f"{top}/file", mode, encoding="utf-16") as file:
+        file.write("a")
+        assert file.tell() == 4
+    assert fs.cat(f"{top}/file") == "a".encode("utf-16")
+
+
+def test_appends_that_create_one_file_all_arrive(fs, top):
+    files = [fs.open(f"{top}/new", "ab") for _ in range(3)]
+    for number, file in enumerate(files):
+        file.write(b"%d" % number)
+        file.close()
+    assert fs.cat(f"{top}/new") == b"012"
+
+
 def test_concurrent_appends_all_arrive(dev, fs, top, path):
     files = [fs.open(path, "ab") for _ in range(6)]
     with open(f"{dev.mount}{path}", "ab", buffering=0) as mounted:

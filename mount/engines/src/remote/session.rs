@@ -141,7 +141,12 @@ impl Session {
 
     /// Reads the extents of one file. It downloads each chunk once if they come in order.
     pub(crate) fn file_source(&self) -> ReadExtent<SessionError> {
-        let chunks = ChunkReader::new(self.client().content().clone(), ChunkCache::new(FILE_CACHE_BYTES), None);
+        self.file_source_with(ChunkCache::new(FILE_CACHE_BYTES))
+    }
+
+    /// [`Self::file_source`] with a cache that other files may share.
+    pub(crate) fn file_source_with(&self, cache: Arc<ChunkCache>) -> ReadExtent<SessionError> {
+        let chunks = ChunkReader::new(self.client().content().clone(), cache, None);
         let (client, spill) = (self.0.clone(), Arc::default());
         Arc::new(move |stored, payload, is_exact| {
             let (client, chunks) = (client.clone(), chunks.clone());

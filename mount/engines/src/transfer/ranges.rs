@@ -10,7 +10,7 @@ use crate::remote::session::SessionError;
 use crate::remote::{Entry, ExtentPage, RemoteError};
 use kfs_base::mutex::lock;
 use kfs_client::OpenInode;
-use kfs_client::content::{ExtentReader, MAX_WINDOW, ReadExtent};
+use kfs_client::content::{ChunkCache, ExtentReader, MAX_WINDOW, ReadExtent};
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -31,11 +31,12 @@ pub struct PinnedFile {
 }
 
 impl PinnedFile {
-    pub async fn open(entry: Entry) -> Result<PinnedFile> {
+    pub async fn open(entry: Entry, cache: &Arc<ChunkCache>) -> Result<PinnedFile> {
         let _open = entry.tree.keep_open(entry.attr.ino);
         let page = load_page(&entry, 0).await?;
         let entry = Entry { attr: page.attr.clone(), ..entry };
-        let file = PinnedFile { source: entry.tree.session.file_source(), entry, _open, pages: Mutex::default() };
+        let source = entry.tree.session.file_source_with(Arc::clone(cache));
+        let file = PinnedFile { source, entry, _open, pages: Mutex::default() };
         file.keep(0, page);
         Ok(file)
     }

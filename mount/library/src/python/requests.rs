@@ -148,8 +148,8 @@ pub enum Stream {
     None,
     File(Box<File>),
     Writer(Box<Writer>),
-    /// An append whose path is not looked up yet, and the mode of a new file.
-    Append(PathBuf, u32),
+    /// An append without content yet, the mode of a new file, and the writer if the path has been looked up.
+    Append(PathBuf, u32, Option<Box<Writer>>),
     Watcher(Box<Watcher>),
 }
 
@@ -244,18 +244,21 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
         }
         (Request::Read { start, end }, Stream::File(file)) => file.read_range_into(start..end, parts)?,
         (Request::Create { path, intent: Intent::Append, mode }, _) if kfs.has_appended_to(&path.0) => {
-            *stream = Stream::Append(path.0, mode);
+            *stream = Stream::Append(path.0, mode, None);
         }
         (Request::Create { path, intent, mode }, _) => {
             let (writer, old_size) = kfs.open_writer(&path.0, intent, mode)?;
-            *stream = Stream::Writer(Box::new(writer));
+            *stream = match intent {
+                Intent::Append => Stream::Append(path.0, mode, Some(Box::new(writer))),
+                _ => Stream::Writer(Box::new(writer)),
+            };
             return Ok(old_size.into());
         }
         (Request::Write, Stream::Writer(writer)) => writer.write_all(payload)?,
-        (Request::Write, Stream::Append(path, mode)) => {
-            let mut writer = kfs.open_late_append(path, *mode)?;
+        (Request::Write, Stream::Append(path, mode, opened)) => {
+            let mut writer = opened.take().map_or_else(|| kfs.open_late_append(path, *mode).map(Box::new), Ok)?;
             writer.write_all(payload)?;
-            *stream = Stream::Writer(Box::new(writer));
+            *stream = Stream::Writer(writer);
         }
         (Request::Patch { places }, Stream::Writer(writer)) => {
             let patches = split_payload(places, payload)?.into_iter();
@@ -263,8 +266,8 @@ fn answer(kfs: &Kfs, channel: &Channel, stream: &mut Stream, request: Request, p
             writer.amend(Some(Amendment::Patches(patches.collect())))?;
         }
         (Request::Truncate { size }, Stream::Writer(writer)) => writer.amend(Some(Amendment::Truncate(size)))?,
-        (Request::Commit, Stream::Append(path, mode)) => {
-            kfs.append(path, *mode, payload)?;
+        (Request::Commit, Stream::Append(path, mode, opened)) => {
+            kfs.append(path, *mode, opened.take().map(|writer| *writer), payload)?;
             *stream = Stream::None;
         }
         (Request::Commit, Stream::Writer(_)) => {
