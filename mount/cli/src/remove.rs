@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use kfs_base::escape::shown;
 use kfs_client::connect::Access;
 use kfs_config::Config;
-use kfs_engines::error::{Result, bail, ensure};
+use kfs_engines::error::{Error, Kind, Result, bail, ensure};
 use kfs_engines::job::{Change, Extra, Fate, Removal, Settings, Top};
 use kfs_engines::remote::{Pattern, RemoteError, Tree, VISITS_IN_FLIGHT};
 use kfs_engines::report::{Failures, Reporter};
@@ -99,7 +99,8 @@ pub(super) fn run(args: &RmArgs) -> Result<()> {
 /// Fails if a missing path is a pattern that has matches.
 pub(super) async fn suggest_glob(home: &Tree, path: &OsStr, command: &str) -> Result<()> {
     if Pattern::base_dir(path).is_some() && !home.matches(path).await?.is_empty() {
-        bail!("{}: no such file or directory; `kfs {command}` expands patterns only with --glob", shown(path));
+        let advice = format!("`kfs {command}` expands patterns only with --glob");
+        bail!(Error::new(Kind::NotFound, format!("{}: no such file or directory; {advice}", shown(path))));
     }
     Ok(())
 }

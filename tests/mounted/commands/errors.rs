@@ -60,6 +60,13 @@ fn each_kind_of_error_has_its_code_and_exception_in_each_interface() {
     for row in REFUSALS {
         check(&cluster, &password, patient, row);
     }
+    let history = r#"
+        export KFS_USER=ann KFS_PASSWORD_FILE=${KFS_CONFIG%/*}/ann.password KFS_DETAILED_EXIT_CODES=1
+        exits() { local code=0; kfs "${@:2}" || code=$?; test "$code" = "$1"; }
+        set -x
+        exits 3 rm '/dir/*'; exits 3 undelete /absent; exits 3 restore /absent --at now
+        exits 6 restore /Shared/bob/docs --at now"#;
+    cluster.shell(history).finish().unwrap();
     let wrong = cluster.password_file("bob");
     check(&cluster, &wrong, patient, (READ, ErrorKind::LoginRefused, "login_refused", 5, "LoginError EACCES"));
     let missing = cluster.dir().join("absent");

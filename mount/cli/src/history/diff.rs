@@ -6,7 +6,7 @@ use crate::terminal::Terminal;
 use kfs_base::escape::printable;
 use kfs_base::outln;
 use kfs_client::connect::Access;
-use kfs_engines::error::{Result, ensure};
+use kfs_engines::error::{Error, Kind, Result, ensure};
 use kfs_engines::history::compare::{self, Change, Pair};
 use kfs_engines::history::when::{self, Moment};
 use kfs_engines::history::{glob, past};
@@ -71,7 +71,10 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> Result<()> 
 async fn print_diff(old: Tree, new: Tree, path: &OsStr, args: &DiffArgs) -> Result<()> {
     let shown = printable(path.as_bytes());
     let top = Pair::open(&old, &new, path).await?;
-    ensure!(top.before.is_some() || top.after.is_some(), "{shown}: no such file or directory in either version");
+    ensure!(
+        top.before.is_some() || top.after.is_some(),
+        Error::new(Kind::NotFound, format!("{shown}: no such file or directory in either version"))
+    );
     if !args.json
         && let Some(before) = text(top.before.as_ref()).await?
         && let Some(after) = text(top.after.as_ref()).await?

@@ -7,10 +7,10 @@ use kfs_base::consent::can_ask;
 use kfs_base::escape::shown;
 use kfs_client::Account;
 use kfs_client::connect::Access;
-use kfs_engines::error::{Context, Result, ensure};
+use kfs_engines::error::{Context, Error, Kind, Result, ensure};
 use kfs_engines::remote::Tree;
 use kfs_engines::remote::place::{is_own, path_of};
-use proto::message::{FileKind, Role, ShareInfo};
+use proto::message::{FileKind, Refusal, Role, ShareInfo};
 use std::ffi::{OsStr, OsString};
 
 /// The most shares that a message names.
@@ -126,7 +126,10 @@ async fn enter(home: &Tree, path: &OsStr, is_named: bool, is_change: bool) -> Re
         let is_foreign = |share: &ShareInfo| share.namespace == namespace && share.role != Some(Role::Owner);
         ensure!(
             !home.session.shares().await?.iter().any(is_foreign),
-            "permission denied: only the owner of a share can manage its snapshots and history"
+            Error::new(
+                Kind::Refused(Refusal::NotPermitted),
+                "permission denied: only the owner of a share can manage its snapshots and history"
+            )
         );
     } else if is_change {
         // A share's local copy remains after access has ended. A command run there must not fall back to the user's home.

@@ -7,7 +7,7 @@ use super::deleted::{Directory, each_former};
 use super::identity::{Relatives, last_path};
 use super::versions::NamedVersion;
 use super::{guesses, is_internal, renames, versions};
-use crate::error::{self, Context, Result, bail, ensure};
+use crate::error::{self, Context, Error, Kind, Result, bail, ensure};
 use crate::remote::session::SessionError;
 use crate::remote::{Tree, Visited, child, gather, pipeline};
 use crate::report::{Reporter, Work};
@@ -70,7 +70,10 @@ impl Purge {
                 |share: &ShareInfo| share.namespace == tree.root.namespace() && share.role != Some(Role::Owner);
             ensure!(
                 !home.session.shares().await?.iter().any(is_foreign),
-                "permission denied: only the owner of a share can purge its history; `kfs shares` names the owner"
+                Error::new(
+                    Kind::Refused(Refusal::NotPermitted),
+                    "permission denied: only the owner of a share can purge its history; `kfs shares` names the owner"
+                )
             );
         }
         let mut purges = vec![collected?];
@@ -89,7 +92,8 @@ impl Purge {
         purges.retain(|purge| !purge.inodes.is_empty() || !purge.survivors.is_empty());
         if purges.is_empty() {
             let oldest = tree.session.manage(HistoryRequest::Usage).await?.oldest;
-            bail!("no such file or directory in the history since {}", super::when::local_time(oldest));
+            let since = super::when::local_time(oldest);
+            bail!(Error::new(Kind::NotFound, format!("no such file or directory in the history since {since}")));
         }
         Ok(purges)
     }

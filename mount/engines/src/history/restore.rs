@@ -19,7 +19,7 @@ pub use plan::{Step, plan};
 
 use super::when::{Moment, describe, version_id};
 use super::{original, past, renames};
-use crate::error::{self, Context, Hint, Result, ensure};
+use crate::error::{self, Context, Error, Hint, Kind, Result, ensure};
 use crate::job::plan::{Existing, Extras, Policy};
 use crate::remote::{self, RemoteError, Tree, pipeline};
 use crate::report::{Failures, Reporter};
@@ -95,7 +95,7 @@ impl Source {
         let found = if entered.entrance() == tree.entrance() { found } else { entered.find(path).await };
         let tree = entered;
         let missing = || format!("{} did not exist in version {}; see `kfs versions`", shown(path), describe(&mark));
-        let attr = found?.with_context(missing)?;
+        let attr = found?.ok_or_else(|| Error::new(Kind::NotFound, missing()))?;
         let (mark, in_shares) = (tree.mark().unwrap_or(mark), tree.in_shares());
         let original = (tree.root.namespace() != live.root.namespace()).then_some(tree);
         let source = Source { mark, attr, original, in_shares };

@@ -3,7 +3,7 @@
 use super::identity::{Relatives, last_path};
 use super::renames::{former_path, retain_related};
 use super::when::local_time;
-use crate::error::{Error, message};
+use crate::error::{Error, Kind, message};
 use crate::remote::{RemoteError, Tree};
 use futures_util::future::{join, try_join_all};
 use kfs_base::escape::shown;
@@ -151,6 +151,7 @@ pub async fn not_in_history(tree: &Tree, path: &OsStr) -> Error {
     match tree.session.manage(HistoryRequest::Usage).await {
         Ok(usage) => {
             message!("{}: no such file or directory in the history since {}", shown(path), local_time(usage.oldest))
+                .with_kind(Kind::NotFound)
         }
         Err(error) => error.into(),
     }

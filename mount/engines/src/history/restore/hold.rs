@@ -1,7 +1,7 @@
 //! Protects a restore's source and undo state from expiry, before the restore changes anything.
 
 use super::{Mode, Source};
-use crate::error::{Result, bail};
+use crate::error::{Error, Kind, Result, bail};
 use crate::remote::session::{Session, SessionError};
 use proto::message::{FileKind, HistoryRequest, Mark, Op, Refusal, SessionOp};
 
@@ -24,7 +24,9 @@ async fn hold(session: &Session, source: Mark) -> Result<Mark> {
     session.barrier().await?;
     let undo = match session.history(HistoryRequest::Hold { source }).await {
         Ok(undo) => undo,
-        Err(SessionError::Refused(Refusal::NotPermitted)) => bail!("permission denied; ask the owner for write access"),
+        Err(SessionError::Refused(refusal @ Refusal::NotPermitted)) => {
+            bail!(Error::new(Kind::Refused(refusal), "permission denied; ask the owner for write access"))
+        }
         Err(SessionError::Refused(Refusal::Stale)) => bail!("that version has just expired; see `kfs versions`"),
         Err(SessionError::Refused(Refusal::TooLarge)) => bail!("too many restores are running; try again later"),
         Err(error) => bail!(error),

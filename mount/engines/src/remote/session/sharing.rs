@@ -12,7 +12,7 @@ impl From<AccountError> for SessionError {
         match error.refusal() {
             Some(AccountRefusal::NoSuchUser) => SessionError::Refused(Refusal::NoSuchUser),
             Some(AccountRefusal::NameTaken) => {
-                SessionError::failed("another share has or had this path; choose a different name")
+                SessionError::failed("another share has or had this path; choose another with `kfs share --name`")
             }
             _ => SessionError::caused(Cause::of_account(&error), error),
         }
