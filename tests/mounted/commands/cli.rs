@@ -282,8 +282,8 @@ fn status_reports_the_state_of_a_mount() {
     rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
     let all = shared().kfs("status", &["status"]).run();
     rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
-    let all = format!("{all:?}");
-    assert!(all.contains(mount.path().to_str().unwrap()) && all.contains("does not respond"), "{all}");
+    let said = all.unwrap().stderr;
+    assert!(said.contains(&format!("{} is paused", mount.path().display())), "{said}");
 }
 
 #[test]
