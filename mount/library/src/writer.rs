@@ -227,7 +227,7 @@ pub(super) fn target_at(place: &Destination, path: &OsStr, mode: u32, overwrite:
     Ok(Target { dir: place.dir, name: place.name.clone(), mode, mtime: None, overwrite, inherit, guards })
 }
 
-/// What a writer sends to its upload.
+/// The receiving end of a channel from a writer to its upload.
 struct Input<T> {
     items: Receiver<Option<T>>,
     closing: watch::Receiver<()>,

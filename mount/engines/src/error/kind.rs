@@ -1,4 +1,4 @@
-//! What has gone wrong, and what follows from that for a job and for a retry.
+//! The kinds of errors, and whether each ends a job or is worth a retry.
 
 use kfs_client::{AccountError, CallError, ConnectError};
 use proto::log::LogError;
@@ -108,7 +108,7 @@ pub enum Cause {
     Other,
 }
 
-/// What another attempt can achieve.
+/// When a retry can succeed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Retry {
     /// Another program or client was faster, so a new look at the path may succeed.
